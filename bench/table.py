@@ -1,44 +1,114 @@
-"""Turns the JSON lines of a comparison into Markdown tables: `table.py LINES`."""
+"""Turns the JSON lines of a comparison into Markdown: `table.py LINES` prints all of its figures. `table.py LINES README` also puts
+those that have a goal into the page, between its two marks."""
 
+import datetime
 import json
+import os
 import platform
+import re
+import subprocess
 import sys
-from collections import OrderedDict
 
-INGEST = [
+COLUMNS = [
     "seconds", "values_per_second", "batch_ms_p50", "batch_ms_p99", "cpu_s_per_million_values",
     "cpu_s_per_million_values_settled", "rss_peak_mib", "disk_bytes_per_value", "points_counted", "errors",
 ]
+ACKNOWLEDGED, SETTLED = "cpu_s_per_million_values", "cpu_s_per_million_values_settled"
+# Which of a server's loads of this name, the figure, the goal.
+LOADS = [
+    ("100 hosts × 1 day, settled", "CpuOnly 100 x 8640", 0, SETTLED, 0.10),
+    ("4,000 hosts × 50 minutes, settled", "CpuOnly 4000 x 300", 0, SETTLED, 0.12),
+    ("a million series × 5 points, settled", "Cardinality 1000000 x 5", 0, SETTLED, 1.5),
+    ("the same series again, acknowledged", "Cardinality 1000000 x 5", 1, ACKNOWLEDGED, 0.4),
+    ("the same series again, settled", "Cardinality 1000000 x 5", 1, SETTLED, 1.0),
+]
+SERVERS = {"tidemark": "Tidemark", "victoria": "VictoriaMetrics", "influxd": "influxd"}
+BEGIN, END = "<!-- scripts/compare writes what follows -->\n", "<!-- to here -->\n"
+
+
+def machine():
+    processor = dict(re.findall(r"(.*?)\s*: (.*)", open("/proc/cpuinfo", encoding="utf-8").read()))
+    memory = int(re.search(r"MemTotal:\s*(\d+)", open("/proc/meminfo", encoding="utf-8").read()).group(1)) / 2**20
+    commit = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False).stdout.strip()
+    return (
+        f"{processor.get('model name')} (family {processor.get('cpu family')}, model {processor.get('model')}), "
+        f"{os.cpu_count()} processors, {memory:.0f} GiB, "
+        f"Linux {platform.release()}; {datetime.date.today()}, commit {commit}."
+    )
+
+
+def row(*cells):
+    return "| " + " | ".join(str(cell) for cell in cells) + " |\n"
+
+
+def head(*cells):
+    return row(*cells) + "|---" * len(cells) + "|\n"
+
+
+def read(path):
+    """Loads in their order, and by load what each server took for each question."""
+    loads, questions = [], {}
+    for line in open(path, encoding="utf-8"):
+        data = json.loads(line)
+        if isinstance(data, dict):
+            loads.append(data)
+            continue
+        asked = questions.setdefault(loads[-1]["load"] if loads else "", {})
+        for found in data:
+            asked.setdefault(found["query"], {})[found["server"]] = found
+    return loads, questions
+
+
+def everything(loads, questions):
+    text = f"# Side by side on one machine\n\n{machine()}\n"
+    if loads:
+        text += "\n" + head("load", "server", *(name.replace("_", " ") for name in COLUMNS))
+        text += "".join(row(load["load"], load["server"], *(load.get(name, "") for name in COLUMNS)) for load in loads)
+    for load, asked in questions.items():
+        servers = list(dict.fromkeys(server for found in asked.values() for server in found))
+        text += f"\nQuestions, {load}: p50 / p99 ms (server CPU ms)\n\n" + head("question", *servers)
+        for question, found in asked.items():
+            cells = (found.get(server) for server in servers)
+            text += row(question, *(f"{c['p50_ms']} / {c['p99_ms']} ({c['server_cpu_ms']})" if c else "–" for c in cells))
+    return text
+
+
+def short(figure):
+    return f"{figure:.2g}" if figure < 100 else f"{figure:,.0f}"
+
+
+def goal_of(question, influxd_ms):
+    """How many times as fast as influxd."""
+    named = {"double-groupby-all": 20, "max-all-hosts": 10, "mean-1-1-12": 3}
+    return named.get(question, 5 if influxd_ms > 2 else "–")
+
+
+def with_goals(loads, questions):
+    text = machine() + "\n\n" + head("CPU seconds per million values", "goal", *SERVERS.values())
+    for title, name, which, figure, goal in LOADS:
+        of = {server: [load for load in loads if (load["load"], load["server"]) == (name, server)] for server in SERVERS}
+        text += row(title, goal, *(short(of[server][which][figure]) for server in SERVERS))
+    for load, asked in questions.items():
+        hosts = f"{int(load.split()[1]):,}"
+        text += "\n" + head(f"question about {hosts} hosts, p50 ms", "goal, times as fast as influxd", "seen", *SERVERS.values())
+        for question, found in asked.items():
+            ms = {server: found[server]["p50_ms"] if server in found else None for server in SERVERS}
+            text += row(
+                f"`{question}`", goal_of(question, ms["influxd"]), short(ms["influxd"] / ms["tidemark"]),
+                *(short(value) if value else "–" for value in ms.values()),
+            )
+    return text
 
 
 def main():
-    ingest, queries = [], OrderedDict()
-    servers = []
-    for line in open(sys.argv[1], encoding="utf-8"):
-        data = json.loads(line)
-        if isinstance(data, dict):
-            ingest.append(data)
-            continue
-        for row in data:
-            queries.setdefault(row["query"], []).append(row)
-            if row["server"] not in servers:
-                servers.append(row["server"])
-    print(f"# Side by side on one machine\n\n{platform.machine()}, Linux {platform.release()}, one run.\n")
-    if ingest:
-        print("| load | server | " + " | ".join(name.replace("_", " ") for name in INGEST) + " |")
-        print("|---" * (len(INGEST) + 2) + "|")
-        for row in ingest:
-            print(f"| {row['load']} | {row['server']} | " + " | ".join(str(row.get(name, "")) for name in INGEST) + " |")
-    if queries:
-        print("\nQueries: p50 / p99 ms (server CPU ms)\n")
-        print("| query | " + " | ".join(servers) + " |")
-        print("|---" * (len(servers) + 1) + "|")
-        for query, rows in queries.items():
-            cells = []
-            for server in servers:
-                found = [row for row in rows if row["server"] == server]
-                cells.append("; ".join(f"{r['p50_ms']} / {r['p99_ms']} ({r['server_cpu_ms']})" for r in found) or "–")
-            print(f"| {query} | " + " | ".join(cells) + " |")
+    loads, questions = read(sys.argv[1])
+    print(everything(loads, questions), end="")
+    if len(sys.argv) > 2:
+        page = open(sys.argv[2], encoding="utf-8").read()
+        before, rest = page.split(BEGIN)
+        after = rest.split(END)[1]
+        with open(sys.argv[2], "w", encoding="utf-8") as file:
+            file.write(before + BEGIN + with_goals(loads, questions) + END + after)
 
 
 main()

@@ -7,6 +7,7 @@ pub const INFLUXDB_VERSION: &str = "1.8.10";
 
 pub mod config;
 pub mod error;
+pub mod influxdb;
 pub mod influxql;
 pub mod line_protocol;
 pub mod time_zone;
@@ -25,6 +26,7 @@ pub mod write;
 
 pub mod http;
 pub mod input;
+pub mod moving;
 pub mod service;
 pub mod shell;
 

@@ -10,13 +10,16 @@ mod inputs;
 pub mod join;
 mod life;
 mod log;
-mod nodes;
+pub mod nodes;
 mod pem;
 mod pidfile;
 mod progress;
+mod receiving;
+mod recent;
 mod resources;
 mod signals;
 pub mod start;
+mod supervisor;
 mod tls;
 
 use std::io::ErrorKind;
@@ -33,13 +36,14 @@ use crate::cluster::Access;
 use crate::config::{Config, Effective, socket_address};
 use crate::cores::Mesh;
 use crate::cores::start::{CatalogueExchange, Checkpoint, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
-use crate::runtime::{glommio, host};
+use crate::runtime::{glommio, host, settled};
 use crate::time_zone;
 use certificates::Certificates;
 use life::{CoreLife, Event, Order, Sockets};
 use log::LineWriter;
 use pidfile::Pidfile;
 use progress::Progress;
+use recent::Recent;
 pub use resources::wals_replayed;
 use resources::{Folders, Resources};
 use signals::{Signals, Wish};
@@ -65,6 +69,8 @@ pub struct RunOptions {
     /// Instead of what the configuration says.
     pub join: Option<String>,
     pub hostname: Option<String>,
+    /// Serves one program alone, at this Unix socket, and ends with it.
+    pub receive: Option<PathBuf>,
 }
 
 /// Runs a node until a signal ends it. The error is a sentence for the operator.
@@ -78,7 +84,13 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     })?;
     config.join = options.join.clone().unwrap_or(config.join);
     config.hostname = options.hostname.clone().unwrap_or(config.hostname);
-    let log = log::start(&config.logging).map_err(|error| format!("cannot start the log: {error}"))?;
+    if let Some(socket) = &options.receive {
+        receiving::receive_only(&mut config, socket);
+        receiving::end_with_parent();
+    }
+    let recent = Recent::default();
+    let log = log::start(&config.logging, recent.clone())
+        .map_err(|error| format!("cannot start the log: {error}"))?;
     if options.config.is_none() {
         tracing::info!("no configuration provided, using default settings");
     }
@@ -96,6 +108,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let resources = Resources::divide(&config, &host)?;
     host::check(&host, resources.cores)?;
     let folders = Folders::open(&config)?;
+    settled::watch(&folders.data)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         cores = resources.cores,
@@ -109,14 +122,14 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         (Some(file), _) => Some(file.sender()),
         (None, is_on) => is_on.then(|| log.sender()),
     };
-    let node = Node { config: &config, resources: &resources, folders: &folders, host: &host };
+    let node = Node { config: &config, resources: &resources, folders: &folders, host: &host, recent };
     let result = node.run(lines, access_log.as_ref(), signals);
     match &result {
         Ok(()) => tracing::info!("server shutdown completed"),
         Err(error) => tracing::error!(%error, "server ended"),
     }
     drop(pidfile);
-    log.drain();
+    access_log.iter().chain([&log]).for_each(LineWriter::drain);
     result
 }
 
@@ -148,6 +161,7 @@ struct Node<'a> {
     resources: &'a Resources,
     folders: &'a Folders,
     host: &'a host::Host,
+    recent: Recent,
 }
 
 /// What all cores are told alike.
@@ -232,8 +246,10 @@ impl Node<'_> {
         } else {
             println!("tidemarkd is ready");
         }
+        supervisor::tell(supervisor::READY);
 
         block_on(or(self.follow_signals(&signals, &orders, access_log), failure(&events)))?;
+        supervisor::tell(supervisor::STOPPING);
         signals.end_hard_at(Instant::now() + STOP_MAX);
         for (order, done) in [(Order::Finish, Event::Finished), (Order::Close, Event::Closed)] {
             for core in &orders {
@@ -283,6 +299,7 @@ impl Node<'_> {
                 catalogue_way: common.catalogue_way.clone(),
                 about: common.about.clone(),
                 access_log: common.access_log.clone(),
+                recent: self.recent.clone(),
                 events: common.events.clone(),
                 orders,
             };
@@ -370,6 +387,7 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
         wal_bytes_max: WAL_BYTES_MAX,
         cold_codec: config.engine.cold_codec == "pco",
         scrub_interval_ns: config.engine.scrub_interval.0,
+        files_open_max: resources.files_open_max,
     }
 }
 
@@ -450,7 +468,7 @@ mod tests {
         let text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n\
             cache-max-memory-size = \"800m\"\ncache-snapshot-memory-size = \"10m\"\n";
         let config = Effective::from_text(text, |_| None).unwrap().config().unwrap();
-        let resources = Resources { cores: 4, core_bytes: 1 << 30, cpus: vec![None; 4] };
+        let resources = Resources { cores: 4, core_bytes: 1 << 30, files_open_max: 100, cpus: vec![None; 4] };
         let setup = store_setup(&config, &resources, 1, &[]);
         assert_eq!((setup.cache_bytes_max, setup.cache_snapshot_bytes), (200 << 20, 10 << 20));
     }

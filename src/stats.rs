@@ -1,7 +1,9 @@
 //! Sums the cores' counters: for `/metrics` per core, for `/debug/vars` and `_internal` as the statistics InfluxDB has.
 
+pub mod history;
 pub mod shards;
 
+use hashbrown::HashMap;
 use serde_json::{Value, json};
 use tidemark_engine::stats::Stats as StoreStats;
 use tidemark_engine::together::together;
@@ -42,9 +44,11 @@ pub async fn tagged(cores: &Cores) -> Vec<Statistic> {
 
 fn summed(of_cores: Vec<Vec<TaggedStats>>) -> Vec<Statistic> {
     let mut all: Vec<Statistic> = Vec::new();
+    let mut places = HashMap::new();
     for stats in of_cores.into_iter().flatten() {
         let values = stats.values.into_iter().map(|(name, value)| (name, value as i64));
-        match all.iter_mut().find(|known| known.name == stats.name && known.tags == stats.tags) {
+        let place = *places.entry((stats.name, stats.tags.clone())).or_insert(all.len());
+        match all.get_mut(place) {
             Some(known) => known.values.iter_mut().zip(values).for_each(|(sum, (_, value))| sum.1 += value),
             None => {
                 let parts = stats.tags.iter().map(|(_, value)| value.as_str());

@@ -8,19 +8,25 @@ use std::path::{Path, PathBuf};
 /// Modules of `src/` by floor. A module uses lower floors only.
 const FLOORS: [&[&str]; 8] = [
     &[],
-    &["line_protocol", "influxql", "error", "config", "time_zone"],
+    &["line_protocol", "influxql", "influxdb", "error", "config", "time_zone"],
     &["runtime"],
     &["cores", "meta"],
     &["cluster", "stats"],
     &["write", "query", "statement"],
-    &["http", "input", "service", "shell"],
+    &["http", "input", "moving", "service", "shell"],
     &["server"],
 ];
 
 /// Edges on one floor, or upward, that were decided.
 /// Cores carry commands to the core that decides, and the new state to all; meta stays blind to cores.
-const ALLOWED: [(&str, &str); 4] =
-    [("statement", "write"), ("statement", "query"), ("cores", "meta"), ("influxql", "time_zone")];
+/// Programs that move data speak to a server as the shell does.
+const ALLOWED: [(&str, &str); 5] = [
+    ("statement", "write"),
+    ("statement", "query"),
+    ("cores", "meta"),
+    ("influxql", "time_zone"),
+    ("moving", "shell"),
+];
 
 /// Files that may name the executor: the real sides of the three doors.
 const GLOMMIO: [&str; 9] = [
@@ -161,6 +167,7 @@ fn locks_and_atomics_stay_in_the_runtime() {
         for (file, text) in sources(folder) {
             if file.starts_with("src/runtime/")
                 || file.starts_with("src/shell/")
+                || file.starts_with("src/client/")
                 || file.starts_with("src/bin/")
             {
                 continue;

@@ -1,16 +1,15 @@
-//! `host`: samples this machine's own load into line protocol, so that there is real input everywhere.
+//! `host`: samples this machine's own load, so that there is real input everywhere.
 //!
 //! Reads /proc/stat, /proc/meminfo, /proc/loadavg, /proc/net/dev and /proc/diskstats; measurements `cpu`, `mem`,
 //! `load`, `net` and `disk` with the tag `host` and, where it applies, `cpu`, `interface` or `device`.
 
-use std::fmt::Write;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use indicatif::ProgressBar;
+use tidemark_client::{Client, Point, identifier};
 
 use crate::Target;
-use crate::client::{Client, encode};
 
 #[derive(Args)]
 pub struct Options {
@@ -25,81 +24,82 @@ pub struct Options {
 }
 
 pub fn run(options: &Options) -> Result<(), String> {
-    let mut client = Client::new(&options.target.address);
-    client.query("", &format!("CREATE DATABASE \"{}\"", options.target.database))?;
-    let host = read("/proc/sys/kernel/hostname").trim().replace([' ', ',', '='], "_");
-    let path = format!("/write?db={}", encode(&options.target.database));
+    let (points, host) = write_samples(options).map_err(|error| error.to_string())?;
+    println!("{points} points of {host} written to {}", options.target.database);
+    Ok(())
+}
+
+fn write_samples(options: &Options) -> Result<(usize, String), tidemark_client::Error> {
+    let client =
+        Client::new(&format!("http://{}", options.target.address)).database(&options.target.database);
+    client.query(format!("CREATE DATABASE {}", identifier(&options.target.database))).run()?;
+    let host = read("/proc/sys/kernel/hostname").trim().to_owned();
     let samples = (options.seconds * 1_000 / options.interval.max(1)).max(1);
     let bar = ProgressBar::new(samples);
-    let (started, mut lines) = (Instant::now(), 0);
+    let (started, mut written) = (Instant::now(), 0);
     for sample in 0..samples {
         std::thread::sleep(
             Duration::from_millis(sample * options.interval).saturating_sub(started.elapsed()),
         );
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
-        let text = sample_host(&host, now);
-        lines += text.lines().count();
-        let answer = client.post(&path, "", text.as_bytes())?;
-        if answer.status != 204 {
-            return Err(format!("{}: {}", answer.status, String::from_utf8_lossy(&answer.body)));
-        }
+        let now = SystemTime::now();
+        let points = sample_host().into_iter().map(|point| point.tag("host", &host).time(now));
+        let points: Vec<Point> = points.collect();
+        client.write(&points)?;
+        written += points.len();
         bar.inc(1);
     }
     bar.finish_and_clear();
-    println!("{lines} points of {host} written to {}", options.target.database);
-    Ok(())
+    Ok((written, host))
 }
 
-/// One sample of everything, in line protocol.
-fn sample_host(host: &str, now: u128) -> String {
-    let mut out = String::new();
+/// One sample of everything.
+fn sample_host() -> Vec<Point> {
+    let mut points = Vec::new();
     for line in read("/proc/stat").lines().filter(|line| line.starts_with("cpu")) {
         let mut words = line.split_whitespace();
         let Some(cpu) = words.next() else { continue };
         let names = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
-        let fields =
-            names.iter().zip(words).map(|(name, value)| format!("{name}={value}i")).collect::<Vec<_>>();
-        let cpu = if cpu == "cpu" { "total" } else { cpu };
-        let _ = writeln!(out, "cpu,cpu={cpu},host={host} {} {now}", fields.join(","));
+        let point = Point::new("cpu").tag("cpu", if cpu == "cpu" { "total" } else { cpu });
+        points.push(
+            names.iter().zip(words).fold(point, |point, (name, value)| point.field(*name, integer(value))),
+        );
     }
-    let memory: Vec<String> = read("/proc/meminfo")
-        .lines()
-        .filter_map(|line| {
-            let (name, rest) = line.split_once(':')?;
-            let kib: u64 = rest.split_whitespace().next()?.parse().ok()?;
-            ["MemTotal", "MemFree", "MemAvailable", "Buffers", "Cached", "Dirty", "SwapFree"]
-                .contains(&name)
-                .then(|| format!("{}={}i", name.to_lowercase(), kib * 1_024))
-        })
-        .collect();
-    let _ = writeln!(out, "mem,host={host} {} {now}", memory.join(","));
+    let mut memory = Point::new("mem");
+    for line in read("/proc/meminfo").lines() {
+        let Some((name, rest)) = line.split_once(':') else { continue };
+        if ["MemTotal", "MemFree", "MemAvailable", "Buffers", "Cached", "Dirty", "SwapFree"].contains(&name) {
+            let kib = rest.split_whitespace().next().and_then(integer);
+            memory = memory.field(name.to_lowercase(), kib.map(|kib| kib * 1_024));
+        }
+    }
+    points.push(memory);
     let load = read("/proc/loadavg");
-    let load: Vec<&str> = load.split_whitespace().take(3).collect();
-    if let [one, five, fifteen] = load[..] {
-        let _ = writeln!(out, "load,host={host} load1={one},load5={five},load15={fifteen} {now}");
-    }
+    let load = ["load1", "load5", "load15"].into_iter().zip(load.split_whitespace());
+    points.push(
+        load.fold(Point::new("load"), |point, (name, value)| point.field(name, value.parse::<f64>().ok())),
+    );
     for line in read("/proc/net/dev").lines().skip(2) {
         let Some((interface, rest)) = line.split_once(':') else { continue };
         let numbers: Vec<&str> = rest.split_whitespace().collect();
         if let (Some(received), Some(sent)) = (numbers.first(), numbers.get(8)) {
-            let _ = writeln!(
-                out,
-                "net,host={host},interface={} bytes_recv={received}i,bytes_sent={sent}i {now}",
-                interface.trim()
-            );
+            let point = Point::new("net").tag("interface", interface.trim());
+            points.push(point.field("bytes_recv", integer(received)).field("bytes_sent", integer(sent)));
         }
     }
     for line in read("/proc/diskstats").lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         if words.len() > 9 && !words[2].starts_with("loop") && !words[2].starts_with("ram") {
-            let _ = writeln!(
-                out,
-                "disk,device={},host={host} reads={}i,sectors_read={}i,writes={}i,sectors_written={}i {now}",
-                words[2], words[3], words[5], words[7], words[9]
-            );
+            let counts = [("reads", 3), ("sectors_read", 5), ("writes", 7), ("sectors_written", 9)];
+            let point = Point::new("disk").tag("device", words[2]);
+            points
+                .push(counts.iter().fold(point, |point, (name, at)| point.field(*name, integer(words[*at]))));
         }
     }
-    out
+    points
+}
+
+fn integer(text: &str) -> Option<i64> {
+    text.parse().ok()
 }
 
 fn read(path: &str) -> String {
@@ -110,8 +110,9 @@ fn read(path: &str) -> String {
 mod tests {
     #[test]
     fn a_sample_holds_this_machine_s_cpu_and_memory() {
-        let text = super::sample_host("h", 1);
-        assert!(text.contains("cpu,cpu=total,host=h user="), "{text}");
-        assert!(text.contains("memtotal="), "{text}");
+        let lines: Vec<String> =
+            super::sample_host().iter().filter_map(|point| point.to_line().ok()).collect();
+        assert!(lines.iter().any(|line| line.starts_with("cpu,cpu=total user=")), "{lines:?}");
+        assert!(lines.iter().any(|line| line.starts_with("mem ") && line.contains("memtotal=")), "{lines:?}");
     }
 }

@@ -28,6 +28,12 @@ pub struct Options {
     /// Connections at once.
     #[arg(long, default_value_t = 4)]
     connections: usize,
+    /// Further nodes of the same cluster, as host and port: the connections are dealt to all of them in turn.
+    #[arg(long, value_delimiter = ',')]
+    also: Vec<String>,
+    /// How many owners must have a write before it is acknowledged: any, one, quorum or all; without it the server decides.
+    #[arg(long)]
+    consistency: Option<String>,
     #[arg(long, value_enum, default_value_t = Transport::Http)]
     transport: Transport,
     /// Host and port of the line-protocol TCP listener.
@@ -100,7 +106,9 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
 
     let server = Process::listening_on(&target.address);
-    let cpu = || server.as_ref().map_or(0.0, Process::cpu_seconds);
+    let others: Vec<_> = options.also.iter().filter_map(|address| Process::listening_on(address)).collect();
+    // Of all nodes.
+    let cpu = || server.iter().chain(&others).map(Process::cpu_seconds).sum::<f64>();
     let threads_before = server.as_ref().map(Process::cpu_seconds_by_thread).unwrap_or_default();
     let (cpu_before, started) = (cpu(), Instant::now());
     let seen = drive(options, &bodies);
@@ -237,8 +245,14 @@ fn drive(options: &Options, bodies: &[Body]) -> Vec<Seen> {
         if options.merges {
             scope.spawn(|| watch.follow(&options.target.address));
         }
+        let nodes: Vec<&str> =
+            std::iter::once(&options.target.address).chain(&options.also).map(String::as_str).collect();
+        let (next, sent_lines, bar, watch) = (&next, &sent_lines, &bar, &watch);
         let workers: Vec<_> = (0..options.connections)
-            .map(|_| scope.spawn(|| work(options, bodies, &next, &sent_lines, started, &bar, &watch)))
+            .map(|at| Sender::new(options, nodes[at % nodes.len()]))
+            .map(|sender| {
+                scope.spawn(move || work(options, sender, bodies, next, sent_lines, started, bar, watch))
+            })
             .collect();
         let seen = workers.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();
         watch.is_over.store(true, Ordering::Relaxed);
@@ -278,6 +292,7 @@ impl MergeWatch {
 
 fn work(
     options: &Options,
+    mut sender: Sender,
     bodies: &[Body],
     next: &AtomicUsize,
     sent_lines: &AtomicU64,
@@ -287,7 +302,6 @@ fn work(
 ) -> Seen {
     let mut seen =
         Seen { latency_us: histogram(), merging_us: histogram(), retries: 0, errors: 0, first_error: None };
-    let mut sender = Sender::new(options);
     while let Some(body) = bodies.get(next.fetch_add(1, Ordering::Relaxed)) {
         if options.rate > 0 {
             let before = sent_lines.fetch_add(u64::from(body.lines), Ordering::Relaxed);
@@ -317,11 +331,12 @@ enum Sender {
 }
 
 impl Sender {
-    fn new(options: &Options) -> Self {
+    fn new(options: &Options, address: &str) -> Self {
+        let level = options.consistency.as_ref().map(|level| format!("&consistency={}", encode(level)));
         match options.transport {
             Transport::Http => Self::Http {
-                client: Client::new(&options.target.address),
-                path: format!("/write?db={}", encode(&options.target.database)),
+                client: Client::new(address),
+                path: format!("/write?db={}{}", encode(&options.target.database), level.unwrap_or_default()),
                 headers: if options.gzip { "Content-Encoding: gzip\r\n" } else { "" },
             },
             Transport::Tcp => Self::Tcp { address: options.tcp_address.clone(), stream: None },

@@ -7,6 +7,7 @@ mod client;
 mod compare;
 mod host;
 mod hostile;
+mod influxdb;
 mod ingest;
 mod mixed;
 mod moving;
@@ -39,6 +40,8 @@ enum Command {
     Compare(compare::Options),
     /// Writes samples of this machine's own load.
     Host(host::Options),
+    /// Makes the folder of a stopped InfluxDB, to be moved in.
+    Influxdb(influxdb::Options),
     /// Prints the made-up load as line protocol.
     Print(workload::Shape),
 }
@@ -77,6 +80,7 @@ fn main() {
         Command::Hostile(options) => hostile::run(&options),
         Command::Compare(options) => compare::run(&options),
         Command::Host(options) => host::run(&options),
+        Command::Influxdb(options) => influxdb::run(&options),
         Command::Print(shape) => workload::print(&shape),
     };
     if let Err(error) = result {

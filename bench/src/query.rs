@@ -48,8 +48,8 @@ pub fn run(options: &Options) -> Result<(), String> {
             continue;
         }
         // The same draws for every server, whatever else was asked before.
-        let mut random =
-            Random(options.shape.seed ^ name.bytes().fold(0, |hash, byte| hash * 31 + u64::from(byte)));
+        let hash = name.bytes().fold(0u64, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+        let mut random = Random(options.shape.seed ^ hash);
         let mut latency = Histogram::<u64>::new(3).expect("three digits are valid");
         let (mut bytes, cpu_before, mut asked) = (0, cpu(), 0);
         for round in 0..=options.repeat {

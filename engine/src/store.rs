@@ -14,7 +14,11 @@ mod background;
 mod backlog;
 mod combine;
 mod commit;
+mod content;
 mod delete;
+mod incoming;
+mod outgoing;
+mod recent;
 mod replay;
 mod scrubbing;
 mod shard_stats;
@@ -45,6 +49,9 @@ use crate::wal::{Wal, WalOptions};
 use background::Running;
 use backlog::Backlog;
 use commit::Pending;
+pub use content::{Content, ContentReader};
+use outgoing::Outgoing;
+pub use recent::Recent;
 use replay::Orphan;
 use scrubbing::Scrubbing;
 pub use sweep::{LiveShards, Swept};
@@ -223,6 +230,8 @@ struct Inner<D: Disk> {
     shards: RefCell<HashMap<ShardId, Rc<Shard<D>>>>,
     /// Shards dropped since the start: writes that were under way must not bring them back.
     dropped: RefCell<HashSet<ShardId>>,
+    /// Those of them of which nothing is left.
+    removed: RefCell<HashSet<ShardId>>,
     fields: Rc<RefCell<FieldTypes>>,
     field_damages: Damages,
     registrar: Registrar<D>,
@@ -245,6 +254,8 @@ struct Inner<D: Disk> {
     scrubbing: RefCell<Scrubbing<D>>,
     /// Files no manifest names any more, until their last reader is gone.
     replaced: RefCell<Vec<Rc<ShardFile<D>>>>,
+    /// Files that are being copied elsewhere.
+    outgoing: RefCell<Vec<Outgoing<D>>>,
     /// (shard, sequence) in the own WAL of shards that are gone; only during replay.
     unneeded: RefCell<Vec<(ShardId, u64)>>,
     /// WALs of former cores, read and not yet given up.
@@ -271,6 +282,9 @@ struct Inner<D: Disk> {
     now_ns: Cell<u64>,
     /// See [`Store::set_mark`].
     mark: Cell<u64>,
+    joining: RefCell<HashSet<ShardId>>,
+    moments: RefCell<recent::Moments>,
+    inherited: RefCell<recent::Inherited>,
     /// Of the versions in the WALs read at start.
     replayed_clock: Cell<u64>,
     /// When the own WAL was last written.
@@ -292,13 +306,19 @@ impl<D: Disk> Store<D> {
         let field_damages = Damages::default();
         let store = Self(Rc::new(Inner {
             block_cache: BlockCache::new(options.pools.block_cache_bytes as usize),
-            registrar: Registrar::new(disk.clone(), fields.clone(), field_damages.clone()),
+            registrar: Registrar::new(
+                disk.clone(),
+                fields.clone(),
+                field_damages.clone(),
+                options.files_open_max,
+            ),
             disk,
             options,
             pools,
             wal: OnceCell::new(),
             shards: RefCell::new(shards),
             dropped: RefCell::new(HashSet::new()),
+            removed: RefCell::default(),
             fields,
             field_damages,
             queue: RefCell::new(VecDeque::new()),
@@ -313,6 +333,7 @@ impl<D: Disk> Store<D> {
             is_merging: Cell::new(false),
             scrubbing: RefCell::default(),
             replaced: RefCell::new(Vec::new()),
+            outgoing: RefCell::new(Vec::new()),
             unneeded: RefCell::new(Vec::new()),
             orphans: RefCell::new(Vec::new()),
             foreign_shards: RefCell::new(Vec::new()),
@@ -328,6 +349,9 @@ impl<D: Disk> Store<D> {
             is_closed: Cell::new(false),
             now_ns: Cell::new(0),
             mark: Cell::new(mark),
+            joining: RefCell::default(),
+            moments: RefCell::default(),
+            inherited: RefCell::default(),
             replayed_clock: Cell::new(0),
             wal_written_at_ns: Cell::new(0),
             replays: RefCell::new(Vec::new()),
@@ -356,6 +380,15 @@ impl<D: Disk> Store<D> {
             return Err(refusal);
         }
         self.watch(self.0.registrar.register(group, &asked).await)
+    }
+
+    /// As the registrar of a group: those of the fields that have a type, with it.
+    pub async fn known_fields(
+        &self,
+        group: ShardGroupId,
+        asked: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        self.0.registrar.known(group, asked).await
     }
 
     /// This core's copy of the types, for whoever checks batches before they come here.
@@ -411,7 +444,8 @@ impl<D: Disk> Store<D> {
         Ok(views)
     }
 
-    /// Removes a shard with all its data. What the WAL still holds of it is skipped at replay: `placement` says `Gone`.
+    /// Removes a shard with all its data. What the WAL still holds of it is skipped at replay: `placement` says `Gone`. A shard that is
+    /// another node's now may come back later, and begins anew then.
     pub async fn drop_shard(&self, shard: ShardRef) -> Result<()> {
         let inner = &*self.0;
         let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
@@ -426,7 +460,10 @@ impl<D: Disk> Store<D> {
         }
         inner.stats.borrow_mut().shards_dropped += 1;
         inner.room.raise();
-        self.watch(inner.disk.remove_dir_all(&dropped.folder).await)
+        self.watch(inner.disk.remove_dir_all(&dropped.folder).await)?;
+        inner.removed.borrow_mut().insert(shard.shard);
+        self.let_back();
+        Ok(())
     }
 
     /// What the start found in each WAL it read, damage above all.

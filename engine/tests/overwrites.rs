@@ -13,10 +13,12 @@ use support::{
     Model, Point, SECOND, batch_of, field_type, open, options, run, settle, shard_of, shards, tidy, write_to,
 };
 use tidemark_engine::Result;
+use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{TimeRange, Version, series_key};
 use tidemark_engine::scan::Scan;
-use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest, TagFilter};
+use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest, ShardRef, TagFilter};
 use tidemark_engine::store::{DeleteRequest, MARK_ALONE, ShardWrite, Store, StoreOptions};
 
 #[derive(Debug, Clone)]
@@ -168,6 +170,8 @@ struct Copy<'a> {
     order: Vec<usize>,
     arrived: usize,
     now: u64,
+    /// The least clock of the writes that never come.
+    lacks: u64,
 }
 
 impl Copy<'_> {
@@ -210,7 +214,7 @@ impl Copy<'_> {
                 Step::Mark => {
                     // The last one may come again.
                     let open = self.order[self.arrived.saturating_sub(1)..].iter().min();
-                    store.set_mark(open.map_or(0, |event| version(*event).0));
+                    store.set_mark(open.map_or(0, |event| version(*event).0).min(self.lacks));
                 }
                 Step::Wait(seconds) => {
                     self.now += seconds * SECOND;
@@ -237,8 +241,22 @@ fn peers() -> StoreOptions {
 fn end_of(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -> Model {
     let mut order: Vec<usize> = (0..events.len()).collect();
     order.sort_by_key(|event| event + late[event % late.len()]);
-    let mut copy = Copy { events, order, arrived: 0, now: SECOND };
-    let rest = (0..events.len()).map(|_| Step::Arrive).chain([Step::Wait(6)]);
+    let mut copy = Copy { events, order, arrived: 0, now: SECOND, lacks: u64::MAX };
+    let store = lived(&mut copy, steps, seed);
+    merged_whole(&store, copy.now)
+}
+
+fn merged_whole(store: &Store<SimDisk>, now: u64) -> Model {
+    run(store, async {
+        store.set_mark(MARK_ALONE - 1);
+        settle(store, now + 20_000 * SECOND).await.expect("settles");
+        held_at_the_end(store).await
+    })
+}
+
+/// Lets a copy live through its steps, and get what is left.
+fn lived(copy: &mut Copy<'_>, steps: &[Step], seed: u64) -> Store<SimDisk> {
+    let rest = (0..copy.events.len()).map(|_| Step::Arrive).chain([Step::Wait(6)]);
     let steps: Vec<Step> = steps.iter().cloned().chain(rest).collect();
     let (mut steps, mut disk) = (steps.iter(), SimDisk::new(seed));
     loop {
@@ -247,13 +265,7 @@ fn end_of(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -> Model 
         match ended {
             Some(true) => disk = disk.crash(),
             Some(false) => {}
-            None => {
-                return run(&store, async {
-                    store.set_mark(MARK_ALONE - 1);
-                    settle(&store, copy.now + 20_000 * SECOND).await.expect("settles");
-                    held_at_the_end(&store).await
-                });
-            }
+            None => return store,
         }
     }
 }
@@ -265,6 +277,56 @@ async fn held_at_the_end(store: &Store<SimDisk>) -> Model {
         assert!(view.files.iter().all(|file| file.entry.versions.is_none()), "no version is kept for ever");
     }
     tidy(scan(store, false, 0).await.expect("reads"))
+}
+
+/// Gives one copy what another has that was written between two clocks.
+fn give(from: &Store<SimDisk>, to: &Store<SimDisk>, (since, until): (u64, u64), now: u64) {
+    for shard in shards() {
+        let span = (since, 0)..(until + 1, 0);
+        let listed = run(from, from.begin_newer(shard, span, since, now)).expect("lists");
+        let manifest = bring(from, to, shard, &listed, now);
+        run(to, to.take_newer(shard, &manifest)).expect("taken");
+    }
+}
+
+/// Brings the files over that a manifest lists.
+fn bring(from: &Store<SimDisk>, to: &Store<SimDisk>, shard: ShardRef, listed: &[u8], now: u64) -> Manifest {
+    let manifest = Manifest::from_bytes(listed).expect("a manifest");
+    for file in &manifest.files {
+        let read = run(from, from.read_outgoing(shard, file.id, 0, file.bytes as usize, now));
+        let mut bytes = read.expect("reads");
+        bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+        run(to, async {
+            to.put_part(shard, file.id, 0, &bytes).await.expect("room");
+            let fields = to.check_incoming(shard, file.id).await.expect("a whole file");
+            let known = to.register_fields(shard.group, fields).await.expect("registers");
+            to.learn_fields(shard.group, &known);
+        });
+    }
+    manifest
+}
+
+/// What the new owner had is deleted before the copy comes, and the WAL has that still.
+#[test]
+fn a_copy_of_a_shard_outlives_a_power_cut_right_after_it_came() {
+    let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] }]);
+    let (disk, now) = (SimDisk::new(2), SECOND);
+    let owner = block_on(open(&SimDisk::new(1), peers())).expect("opens");
+    let joining = block_on(open(&disk, peers())).expect("opens");
+    let mut model = Model::new();
+    for time in 0..3 {
+        apply(&mut model, &write(time));
+        run(&owner, deliver(&owner, &write(time), version(time as usize), now)).expect("taken");
+    }
+    run(&joining, deliver(&joining, &write(2), version(2), now)).expect("taken");
+    owner.set_mark(2_000);
+    for shard in shards() {
+        let listed = run(&owner, owner.begin_outgoing(shard, now)).expect("lists");
+        let manifest = bring(&owner, &joining, shard, &listed, now);
+        run(&joining, joining.take_copy(shard, &manifest, now)).expect("taken");
+    }
+    let back = block_on(open(&disk.crash(), peers())).expect("opens");
+    assert_eq!(tidy(run(&back, scan(&back, false, 0)).expect("reads")), tidy(model));
 }
 
 proptest! {
@@ -283,6 +345,66 @@ proptest! {
         prop_assert_eq!(&late, &tidy(model));
         prop_assert_eq!(end_of(&events, &[0], &other, seed), late);
     }
+
+    #[test]
+    fn copies_that_lack_writes_get_them_from_each_other_and_end_equal(
+        events in prop::collection::vec((event(), 0usize..3), 1..16),
+        lateness in prop::collection::vec(0usize..12, 1..16),
+        steps in [prop::collection::vec(step(), 0..40), prop::collection::vec(step(), 0..40)],
+        waits in [0u64..2, 0u64..2],
+        seed: u64,
+    ) {
+        let (events, lacked): (Vec<Event>, Vec<usize>) = events.into_iter().unzip();
+        let mut model = Model::new();
+        events.iter().for_each(|event| apply(&mut model, event));
+        let is_lacked = |event: usize, copy: usize| {
+            lacked[event] == copy + 1 && matches!(events[event], Event::Write(_))
+        };
+        let copies = [0, 1].map(|at| {
+            let mut order: Vec<usize> = (0..events.len()).filter(|event| !is_lacked(*event, at)).collect();
+            order.sort_by_key(|event| event + lateness[event % lateness.len()]);
+            let first = (0..events.len()).find(|event| is_lacked(*event, at));
+            let lacks = first.map_or(MARK_ALONE - 1, |event| version(event).0);
+            let last = (0..events.len()).rfind(|event| is_lacked(*event, at));
+            let until = last.map_or(lacks, |event| version(event).0);
+            let mut copy = Copy { events: &events, order, arrived: 0, now: SECOND, lacks };
+            let store = lived(&mut copy, &steps[at], seed);
+            run(&store, async {
+                store.set_mark(lacks);
+                settle(&store, copy.now + waits[at] * 20_000 * SECOND).await.expect("settles");
+            });
+            (store, (lacks, until), copy.now + 20_000 * SECOND)
+        });
+        let [(one, one_lacks, now), (other, other_lacks, _)] = &copies;
+        give(one, other, *other_lacks, *now);
+        give(other, one, *one_lacks, *now);
+        for (store, _, now) in &copies {
+            prop_assert_eq!(merged_whole(store, *now), tidy(model.clone()));
+        }
+    }
+}
+
+/// The few rows were merged with the file as they left the cache, and have no versions any more.
+#[test]
+fn what_lost_its_versions_in_a_small_merge_is_given_to_who_lacks_it() {
+    let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 0)] }]);
+    let events = [write(0), write(1), write(0), write(0)];
+    let mut model = Model::new();
+    events.iter().for_each(|event| apply(&mut model, event));
+    let steps = [vec![], vec![Step::Arrive, Step::Restart(true)]];
+    let orders = [vec![0, 2, 3], vec![0, 1, 3]];
+    let [(one, _), (other, now)] = [(0, 1_000), (1, 1_001)].map(|(at, lacks)| {
+        let order = orders[at].clone();
+        let mut copy = Copy { events: &events, order, arrived: 0, now: SECOND, lacks };
+        let store = lived(&mut copy, &steps[at], 1);
+        run(&store, async {
+            store.set_mark(lacks);
+            settle(&store, copy.now + at as u64 * 20_000 * SECOND).await.expect("settles");
+        });
+        (store, copy.now + 20_000 * SECOND)
+    });
+    give(&other, &one, (1_000, 1_000), now);
+    assert_eq!(merged_whole(&one, now), tidy(model));
 }
 
 /// Files from the time with peers have versions, rows written since have none: these are newer all the same.

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use tidemark::config::{ConfigError, Effective};
 use tidemark::http::INFLUXDB_VERSION;
+use tidemark::moving;
 use tidemark::runtime::allocator::keep_freed_memory;
 use tidemark::server::{self, RunOptions};
 
@@ -19,8 +20,13 @@ Usage: tidemarkd [[command] [arguments]]
 
 The commands are:
 
+    backup               copy what a server has into a folder
     config               display the effective configuration
     help                 display this help message
+    inspect              tell what is in the data folder of a stopped server, or in a backup
+    move-in              take over the data of an InfluxDB 1.x
+    move-out             write the data as a folder of an InfluxDB 1.x
+    restore              bring a backup into a server
     run                  run node with existing configuration
     version              displays the Tidemark version
 
@@ -47,6 +53,8 @@ Usage: tidemarkd run [flags]
             Become a member of the cluster that these nodes are of; one that answers is enough.
     -hostname <name>
             The name by which other nodes reach this one.
+    -receive <path>
+            Serve one program alone, at a Unix socket: what move-in starts on the folders of a stopped server.
     -cpuprofile <path>, -memprofile <path>
             Accepted for compatibility; without effect.
 ";
@@ -83,6 +91,11 @@ fn main() -> ExitCode {
             println!("serves the interface of InfluxDB v{INFLUXDB_VERSION}");
             Ok(())
         }
+        "backup" => return moving::backup(&arguments),
+        "restore" => return moving::restore(&arguments, found_config),
+        "inspect" => return moving::inspect(&arguments, found_config),
+        "move-in" => return moving::move_in(&arguments, found_config),
+        "move-out" => return moving::move_out(&arguments, found_config),
         "help" => {
             print!("{HELP}");
             Ok(())
@@ -114,6 +127,7 @@ fn run(arguments: &[String]) -> Result<(), String> {
         pidfile: flags.pidfile,
         join: text(flags.join),
         hostname: text(flags.hostname),
+        receive: flags.receive,
     })
 }
 
@@ -157,6 +171,7 @@ struct Flags {
     pidfile: Option<PathBuf>,
     join: Option<PathBuf>,
     hostname: Option<PathBuf>,
+    receive: Option<PathBuf>,
 }
 
 impl Flags {
@@ -180,6 +195,7 @@ impl Flags {
                 "pidfile" => Some(&mut flags.pidfile),
                 "join" => Some(&mut flags.join),
                 "hostname" => Some(&mut flags.hostname),
+                "receive" => Some(&mut flags.receive),
                 "cpuprofile" | "memprofile" => None,
                 _ => return Err(format!("flag provided but not defined: -{name}")),
             };

@@ -20,6 +20,16 @@ pub enum Call {
     RegisterFields,
     /// A delete for shards of the node.
     Delete,
+    /// What the node owes others: from it follows how far they are.
+    Debts,
+    /// The types of fields that the node knows.
+    KnownFields,
+    /// Files of shards of the node, for another owner.
+    Files,
+    /// Files for shards of the node, and the types of their fields, as programs bring them.
+    Bring,
+    /// The node lacks writes that were given up as hints.
+    Gaps,
     /// Rows or partials of shards of the node, in pieces.
     Scan,
     /// What exists in shards of the node.
@@ -29,7 +39,7 @@ pub enum Call {
 }
 
 impl Call {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 15] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -37,6 +47,11 @@ impl Call {
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
+        Self::Debts,
+        Self::KnownFields,
+        Self::Files,
+        Self::Bring,
+        Self::Gaps,
         Self::Scan,
         Self::Catalog,
         Self::Core,
@@ -51,6 +66,11 @@ impl Call {
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
+            Self::Debts => 0x104,
+            Self::KnownFields => 0x105,
+            Self::Files => 0x106,
+            Self::Bring => 0x107,
+            Self::Gaps => 0x108,
             Self::Scan => 0x201,
             Self::Catalog => 0x202,
             Self::Core => 0x203,
@@ -63,17 +83,26 @@ impl Call {
 
     pub fn priority(self) -> Priority {
         match self {
-            Self::Raft | Self::Propose | Self::Join | Self::Catalogue | Self::RegisterFields | Self::Core => {
-                Priority::Control
-            }
-            Self::Write | Self::Delete => Priority::Ingest,
-            Self::Scan | Self::Catalog => Priority::Query,
+            Self::Raft
+            | Self::Propose
+            | Self::Join
+            | Self::Catalogue
+            | Self::RegisterFields
+            | Self::Debts
+            | Self::KnownFields
+            | Self::Gaps
+            | Self::Core => Priority::Control,
+            Self::Write | Self::Delete | Self::Bring => Priority::Ingest,
+            Self::Files | Self::Scan | Self::Catalog => Priority::Query,
         }
     }
 
     /// Whether it does nothing but answer: it ends when nobody waits for it any more.
     pub fn is_question(self) -> bool {
-        matches!(self, Self::Catalogue | Self::Scan | Self::Catalog)
+        matches!(
+            self,
+            Self::Catalogue | Self::Debts | Self::KnownFields | Self::Files | Self::Scan | Self::Catalog
+        )
     }
 }
 

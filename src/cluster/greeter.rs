@@ -24,15 +24,6 @@ pub const GREETING_MAX: Duration = Duration::from_secs(5);
 /// Requests one connection may have here at a time: as much as between two cores.
 pub const ROOM: Room = Room { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
 
-/// The queue in which a connection's bytes are moved. Not that of small words: much may come at once, which has to leave turns to
-/// others.
-pub fn priority(lane: Lane) -> Priority {
-    match lane {
-        Lane::Prompt => Priority::Ingest,
-        Lane::Bulk => Priority::Answer,
-    }
-}
-
 /// What a core meets other nodes with; cheap to clone.
 #[derive(Clone)]
 pub struct Greeter {
@@ -52,6 +43,15 @@ impl Greeter {
     /// How this node introduces itself from now on.
     pub fn call_itself(&self, cluster: u64, node: NodeId) {
         self.who.set((cluster, node));
+    }
+
+    /// Starts what moves the bytes of a connection. Not in the queue of small words: much may come at once, which has to leave turns to
+    /// others.
+    pub fn spawn(&self, lane: Lane, moving: impl Future<Output = ()> + 'static) {
+        match lane {
+            Lane::Prompt => self.runtime.spawn(Priority::Ingest, moving),
+            Lane::Bulk => self.runtime.spawn_between_nodes(moving),
+        }
     }
 
     pub fn node(&self) -> NodeId {

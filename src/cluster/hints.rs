@@ -9,8 +9,10 @@
 //! 3. What the node refuses goes to the end of the queue, so that one shard's trouble holds nobody else's writes up. Only
 //!    where all is refused does the queue wait, longer each time.
 //! 4. Entries of shards that the node has no part in any more go to the present owners; those of shards that are gone go.
-//! 5. Beyond `max-size` and `max-age` the oldest segment goes, is counted, and the log says whose copy lacks it.
+//! 5. Beyond `max-size` and `max-age` the oldest segment goes and is counted. What its node lacks then is noted, and it gets that from
+//!    the other owners ([`gaps`]).
 
+pub mod gaps;
 mod queue;
 mod sending;
 #[cfg(all(test, feature = "sim"))]
@@ -25,15 +27,18 @@ use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Record;
 use tidemark_engine::model::NodeId;
+use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::wait::{Gate, Signal};
 use tidemark_engine::wal::{Entry, record_of};
 
 use super::Nodes;
-use super::writes::Writes;
+use super::shard_copy::fetch_newer;
+use super::writes::{Lack, Writes};
 use crate::config::HintedHandoff;
-use crate::cores::{Cores, TaggedStats};
+use crate::cores::{Cores, GapClocks, TaggedStats};
 use crate::meta::View;
 use crate::runtime::{LocalFuture, Priority, Runtime};
+use gaps::Gaps;
 use queue::Queue;
 
 /// Bytes on their way into queues, after which writers wait.
@@ -47,6 +52,12 @@ pub trait Hints {
     /// Answers when what is on its way into the queues is little enough for more. Whoever writes waits for it first: a disk
     /// that is slower than the clients must slow them down, not lose what others lack.
     fn room(&self) -> LocalFuture<()>;
+
+    /// By node, the least clock of the writes that are kept for it. `None`: those of a former start are still being read.
+    fn oldest(&self) -> Option<Vec<(NodeId, u64)>>;
+
+    /// What nodes lack, as far as it is known here and not kept for them.
+    fn gaps(&self) -> GapClocks;
 
     /// Under the names of the clustered ancestors.
     fn statistics(&self) -> Vec<TaggedStats>;
@@ -102,14 +113,22 @@ pub struct Surroundings {
     pub core: (usize, usize),
     /// Answers [`Call::Write`](super::Call::Write) on this node: its own cores may refuse a write, too.
     pub own: Own,
+    /// See [`fetch_newer`].
+    pub fetch: Fetch,
+    /// Up to which clock a node has all that comes to it by itself, as it was last heard.
+    pub arrived: Rc<dyn Fn(NodeId) -> u64>,
 }
+
+/// See [`Surroundings::fetch`].
+pub type Fetch = Rc<dyn Fn(ShardRef, NodeId, (u64, u64)) -> LocalFuture<std::result::Result<u64, String>>>;
 
 /// See [`Surroundings::own`].
 pub type Own = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
 
 impl Surroundings {
     pub fn of(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
-        let writes = Rc::new(Writes::new(cores.clone()));
+        let writes = Rc::new(Writes::new(cores.clone(), Rc::clone(&nodes)));
+        let (fetching, asked, heard) = (cores.clone(), Rc::clone(&nodes), cores.clone());
         Self {
             runtime: cores.runtime().clone(),
             view: cores.view().clone(),
@@ -118,6 +137,15 @@ impl Surroundings {
             own: Rc::new(move |body| {
                 let writes = Rc::clone(&writes);
                 Box::pin(async move { writes.write(&body).await })
+            }),
+            fetch: Rc::new(move |shard, node, span| {
+                let (cores, nodes) = (fetching.clone(), Rc::clone(&asked));
+                Box::pin(async move { fetch_newer(&cores, &*nodes, shard, node, span).await })
+            }),
+            arrived: Rc::new(move |node| {
+                let lag = heard.lag();
+                let heard = lag.arrived_at.iter().find(|(known, _)| *known == node);
+                heard.map_or(0, |(_, clock)| *clock)
             }),
         }
     }
@@ -132,11 +160,15 @@ struct Inner<D: Disk> {
     limits: HintLimits,
     queues: RefCell<BTreeMap<(NodeId, u64), Rc<Queue<D>>>>,
     opening: Gate,
+    /// Queues of former starts that are not read yet.
+    unread: Cell<usize>,
     /// On their way into queues: how many writes, and their bytes.
     pending: Cell<(usize, u64)>,
     /// Raised when one of them has come to its end.
     written: Signal,
     sending: Cell<usize>,
+    gaps: Gaps<D>,
+    giving_up: Gate,
 }
 
 impl<D: Disk> Clone for HintQueues<D> {
@@ -149,23 +181,32 @@ impl<D: Disk> HintQueues<D> {
     /// Begins to read and send what a former life of this core left, and of cores that are no more. Nobody waits for it:
     /// there may be much.
     pub async fn open(disk: D, around: Surroundings, limits: HintLimits) -> Result<Self> {
+        let (core, cores) = around.core;
+        let gaps = Gaps::open(&disk, core as u64, |number| number % cores as u64 == core as u64).await?;
         let queues = Self(Rc::new(Inner {
             disk,
             around,
             limits,
             queues: RefCell::default(),
             opening: Gate::new(),
+            unread: Cell::default(),
             pending: Cell::default(),
             written: Signal::new(),
             sending: Cell::default(),
+            gaps,
+            giving_up: Gate::new(),
         }));
-        let left = queue::found(&queues.0.disk).await?;
+        queues.0.around.runtime.spawn(Priority::Background, queues.clone().fill_gaps());
+        let mut left = queue::found(&queues.0.disk).await?;
+        left.retain(|(_, number)| queues.is_own(*number));
+        queues.0.unread.set(left.len());
         let reading = queues.clone();
         queues.0.around.runtime.spawn(Priority::Background, async move {
-            for (node, number) in left.into_iter().filter(|(_, number)| reading.is_own(*number)) {
+            for (node, number) in left {
                 if let Err(error) = reading.queue(node, number).await {
                     tracing::error!(%node, number, %error, "hints of a former start cannot be read");
                 }
+                reading.0.unread.set(reading.0.unread.get() - 1);
             }
         });
         Ok(queues)
@@ -194,8 +235,7 @@ impl<D: Disk> HintQueues<D> {
         let inner = &*self.0;
         let number = inner.around.core.0 as u64;
         let queue = self.queue(node, number).await?;
-        let now_ns = inner.around.runtime.wall_ns();
-        queue.append(record, now_ns).await?;
+        queue.append(record).await?;
         self.drop_what_is_too_much().await
     }
 
@@ -207,8 +247,25 @@ impl<D: Disk> HintQueues<D> {
                 return Ok(());
             }
             let Some(largest) = queues.iter().max_by_key(|queue| queue.bytes()) else { return Ok(()) };
-            largest.drop_oldest("there are too many").await?;
+            self.give_up(largest, "there are too many").await?;
         }
+    }
+
+    /// Gives up the oldest segment of a queue, when it is durable what its node lacks then.
+    async fn give_up(&self, queue: &Queue<D>, why: &str) -> Result<()> {
+        let _inside = self.0.giving_up.enter().await;
+        let Some((first, gaps)) = queue.oldest_segment().await? else { return Ok(()) };
+        self.0.gaps.note(queue.node, &gaps).await?;
+        queue.drop_oldest(first, why).await
+    }
+
+    /// Makes durable what this node lacks, and sees to it that it comes.
+    pub fn noting(&self) -> Lack {
+        let queues = self.clone();
+        Rc::new(move |gaps| {
+            let queues = queues.clone();
+            Box::pin(async move { queues.0.gaps.note_own(&gaps).await })
+        })
     }
 
     pub async fn close(&self) -> Result<()> {
@@ -216,7 +273,7 @@ impl<D: Disk> HintQueues<D> {
         for queue in queues {
             queue.close().await?;
         }
-        Ok(())
+        self.0.gaps.close().await
     }
 }
 
@@ -263,6 +320,16 @@ impl<D: Disk> Hints for HintQueues<D> {
         })
     }
 
+    fn oldest(&self) -> Option<Vec<(NodeId, u64)>> {
+        let queues = self.0.queues.borrow();
+        let oldest = queues.values().filter_map(|queue| Some((queue.node, queue.oldest()?)));
+        (self.0.unread.get() == 0).then(|| oldest.collect())
+    }
+
+    fn gaps(&self) -> GapClocks {
+        self.gap_clocks()
+    }
+
     fn statistics(&self) -> Vec<TaggedStats> {
         let queues = self.0.queues.borrow();
         let of_queue = |queue: &Rc<Queue<D>>| TaggedStats {
@@ -274,12 +341,13 @@ impl<D: Disk> Hints for HintQueues<D> {
             values: queue.values(),
         };
         let mut stats: Vec<_> = queues.values().map(of_queue).collect();
-        if !queues.is_empty() {
+        if !queues.is_empty() || self.0.gaps.count() > 0 {
             let sum = |at: fn(&Queue<D>) -> u64| queues.values().map(|queue| at(queue)).sum();
             stats.push(TaggedStats {
                 name: "hh",
                 tags: vec![("path", queue::FOLDER.to_owned())],
                 values: vec![
+                    ("gaps", self.0.gaps.count()),
                     ("writeShardReq", sum(|queue| queue.counts.kept.get())),
                     ("writeShardReqPoints", sum(|queue| queue.counts.kept_points.get())),
                 ],

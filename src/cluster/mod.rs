@@ -9,15 +9,20 @@
 
 mod access;
 pub mod call;
+pub mod compare;
 mod greeter;
 pub mod hints;
+pub mod outside;
 mod peer;
 mod peers;
 pub mod raft_link;
 mod server;
+pub mod shard_copy;
 #[cfg(all(test, feature = "sim"))]
 mod tests;
 mod told;
+pub mod types;
+pub mod watch;
 pub mod writes;
 
 use std::future::Future;
@@ -45,6 +50,11 @@ pub trait Nodes: 'static {
     /// How long nothing was heard of a node. Who does not measure it takes silence for lasting.
     fn silence(&self, node: NodeId) -> Duration {
         if self.state(node) == NodeState::Silent { Duration::MAX } else { Duration::ZERO }
+    }
+
+    /// Whether the process of a node has ended: its machine says that nobody listens there. Whoever is merely not heard may work on.
+    fn has_ended(&self, _: NodeId) -> bool {
+        false
     }
 
     /// Asks a node and waits for the whole answer, `time` at most. Dropping the future ends a question on the other side;

@@ -1,20 +1,22 @@
 //! Another node as one core sees it: its connections, and how fast it answers.
 //!
 //! A connection is opened by the first call that needs it. One that has ended or failed is opened anew by the next call, or
-//! by the next beat, so that a node that comes back is soon known to be there. Until then calls fail at once.
+//! a moment later and then by each beat, so that a node that comes back is soon known to be there. Until then calls fail at once.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::io::ErrorKind;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
+use tidemark_net::Error;
 use tidemark_net::mux::handshake::Lane;
 use tidemark_net::rpc::client::Client;
 
-use super::greeter::{Greeter, priority};
+use super::greeter::Greeter;
 use super::{Call, NodeState};
 use crate::runtime::Priority;
 
@@ -26,6 +28,11 @@ const LATE_NS: u64 = 50_000_000;
 
 /// So long after it was asked for a sign of life, a node is silent; that is asked one to two seconds after the last one.
 const SILENT_MS: u64 = 2_000;
+
+/// Between the first attempts to reach a node, each time twice as long; then only beats are left. A node that has just started or
+/// joined is there in a moment.
+const ATTEMPTS: u32 = 5;
+const ATTEMPT: Duration = Duration::from_millis(50);
 
 /// A connection that lasted longer was a good one.
 const STABLE_MS: u64 = 1_000;
@@ -43,9 +50,20 @@ pub struct Peer {
 impl Peer {
     pub fn new(node: NodeId, greeter: &Greeter, addresses: &Addresses) -> Self {
         let link = |lane| {
-            let (state, is_dialling, waiting, idle_since_ms) = Default::default();
+            let (state, is_dialling, is_refused, failures, waiting, idle_since_ms) = Default::default();
             let (greeter, addresses) = (greeter.clone(), Rc::clone(addresses));
-            Rc::new(Link { greeter, addresses, node, lane, state, is_dialling, waiting, idle_since_ms })
+            Rc::new(Link {
+                greeter,
+                addresses,
+                node,
+                lane,
+                state,
+                is_dialling,
+                is_refused,
+                failures,
+                waiting,
+                idle_since_ms,
+            })
         };
         let (replies, silent_since_ns) = Default::default();
         Self { prompt: link(Lane::Prompt), bulk: link(Lane::Bulk), replies, silent_since_ns }
@@ -151,6 +169,10 @@ pub struct Link {
     lane: Lane,
     state: RefCell<State>,
     is_dialling: Cell<bool>,
+    /// Nobody listened there at the last attempt.
+    is_refused: Cell<bool>,
+    /// Attempts since there was a connection.
+    failures: Cell<u32>,
     waiting: RefCell<Vec<Waker>>,
     idle_since_ms: Cell<Option<u64>>,
 }
@@ -188,6 +210,10 @@ impl Link {
         .await
     }
 
+    pub fn is_refused(&self) -> bool {
+        self.is_refused.get()
+    }
+
     fn address(&self) -> Option<String> {
         self.addresses.borrow().get(&self.node).cloned()
     }
@@ -208,7 +234,7 @@ impl Link {
         if !matches!(&*self.state.borrow(), State::Failing(_)) {
             self.set(State::Dialling { since_ns: runtime.monotonic_ns() });
         }
-        runtime.spawn(priority(self.lane), Rc::clone(self).live());
+        self.greeter.spawn(self.lane, Rc::clone(self).live());
     }
 
     fn set(&self, state: State) {
@@ -225,14 +251,18 @@ impl Link {
         };
         let dialled = self.greeter.dial(&address, self.lane, self.node).await;
         self.is_dialling.set(false);
+        self.is_refused
+            .set(matches!(&dialled, Err(Error::Io(error)) if error.kind() == ErrorKind::ConnectionRefused));
         let (client, moving) = match dialled {
             Ok(dialled) => dialled,
             Err(error) => {
                 let why = format!("{address}: {error}");
                 self.tell(&why);
-                return self.set(State::Failing(why));
+                self.set(State::Failing(why));
+                return self.try_again().await;
             }
         };
+        self.failures.set(0);
         if self.address().is_none() {
             // It left meanwhile.
             return self.set(State::Idle);
@@ -252,6 +282,16 @@ impl Link {
         let lasted_ms = self.greeter.runtime.monotonic_ms() - begun_ms;
         if is_last && self.lane == Lane::Prompt && lasted_ms > STABLE_MS {
             self.open();
+        }
+    }
+
+    async fn try_again(self: &Rc<Self>) {
+        let failures = self.failures.replace(self.failures.get() + 1);
+        if self.lane == Lane::Prompt && failures < ATTEMPTS {
+            self.greeter.runtime.sleep(ATTEMPT * (1 << failures)).await;
+            if matches!(&*self.state.borrow(), State::Failing(_)) {
+                self.open();
+            }
         }
     }
 

@@ -133,6 +133,10 @@ impl Nodes for Peers {
         self.0.peer(node).silence(self.0.greeter.runtime.monotonic_ns())
     }
 
+    fn has_ended(&self, node: NodeId) -> bool {
+        self.0.peers.borrow().get(&node).is_some_and(|peer| peer.prompt.is_refused())
+    }
+
     fn call(
         &self,
         node: NodeId,

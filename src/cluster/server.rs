@@ -14,7 +14,7 @@ use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::{self, Request};
 use tidemark_net::socket::{BoxStream, Listener, Stream};
 
-use super::greeter::{Greeter, ROOM, priority};
+use super::greeter::{Greeter, ROOM};
 use super::{Answer, Call, CallError, Service};
 use crate::runtime::Priority;
 
@@ -103,7 +103,8 @@ impl Server {
     }
 
     fn tell(&self, who: &str, why: &str) {
-        if self.greeter.access.told.is_new(&format!("{who}: {why}"), self.greeter.runtime.wall_ns()) {
+        // Whoever tries again comes from another port.
+        if self.greeter.access.told.is_new(why, self.greeter.runtime.wall_ns()) {
             tracing::warn!(who, why, "a connection to the port between nodes was refused");
         }
     }
@@ -115,7 +116,7 @@ impl Server {
         match welcomed {
             Ok((stream, agreed)) => {
                 let served = Rc::clone(&self).serve(stream, NodeId(agreed.peer.node));
-                self.greeter.runtime.spawn(priority(agreed.lane), served);
+                self.greeter.spawn(agreed.lane, served);
             }
             Err(error) => self.tell(&peer.to_string(), &error.to_string()),
         }
@@ -139,6 +140,7 @@ impl Server {
             return answer.pieces().refuse();
         };
         let served = self.service.serve(from, call, body, Box::new(Given(answer.pieces())));
+        let runtime = self.greeter.runtime.clone();
         self.greeter.runtime.spawn(call.priority(), async move {
             let served = async {
                 served.await;
@@ -159,6 +161,9 @@ impl Server {
                 answer.end();
             }
             drop(memory);
+            if call.priority() == Priority::Query {
+                runtime.rest();
+            }
         });
     }
 }

@@ -1,5 +1,6 @@
 //! What the write path asks of another node: [`Call::Write`](super::Call::Write) and
-//! [`Call::RegisterFields`](super::Call::RegisterFields), both sides of them.
+//! [`Call::RegisterFields`](super::Call::RegisterFields), both sides of them. Beside them [`Call::Debts`](super::Call::Debts),
+//! which is drawn in [`watch`].
 //!
 //!     write, asked       per batch: varint shard, varint group, varint epoch, varint length, the batch
 //!     write, answered    per batch: u8 0 stored
@@ -8,23 +9,30 @@
 //!                                      3 refused, text
 //!     fields, asked      varint group, the fields with the types they were given
 //!     fields, answered   u8 0 the fields with the types that hold | 1 refused, text
+//!     gaps, asked        what the node lacks ([`Gap`])
+//!     gaps, answered     u8 0 it has noted that
 //!
 //! Batches: docs/formats/batch.md. They come checked, so that the owner takes all of each. The rest is written as plain
 //! values are ([`coded`]). The epoch is that of the shard as the sender knows it: an owner that knows a newer one says so, and one
 //! that does not know the shard yet waits for its own catalogue.
 
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
+use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::coded::{self, Coded, Malformed, take_byte};
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::store::ShardWrite;
 use tidemark_engine::together::together;
 
-use super::Call;
+use super::hints::HintQueues;
+use super::hints::gaps::Gap;
+use super::{Call, Nodes, outside, shard_copy, types, watch};
 use crate::cores::Cores;
+use crate::runtime::LocalFuture;
 
 /// How long the catalogue of an owner may be behind that of whoever writes to it.
 const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -110,6 +118,9 @@ pub fn put_fields(group: ShardGroupId, asked: Vec<FieldDefinition>) -> Vec<u8> {
 
 /// The types that hold; the error is the other node's reason, or that its answer is none.
 pub fn fields_from(mut answer: &[u8]) -> Result<Vec<FieldDefinition>, String> {
+    if answer.is_empty() {
+        return Err("it starts or stops".to_owned());
+    }
     let malformed = |Malformed(what)| format!("malformed answer: {what}");
     match take_byte(&mut answer).map_err(malformed)? {
         0 => coded::whole(answer).map_err(malformed),
@@ -120,8 +131,13 @@ pub fn fields_from(mut answer: &[u8]) -> Result<Vec<FieldDefinition>, String> {
 /// One core's side that answers.
 pub struct Writes {
     cores: Cores,
+    nodes: Rc<dyn Nodes>,
     held: RefCell<Held>,
+    lack: Option<Lack>,
 }
+
+/// Makes durable what this node lacks.
+pub type Lack = Rc<dyn Fn(Vec<Gap>) -> LocalFuture<tidemark_engine::Result<()>>>;
 
 /// This node's shards, as of an index of the catalogue.
 #[derive(Default)]
@@ -132,8 +148,13 @@ struct Held {
 }
 
 impl Writes {
-    pub fn new(cores: Cores) -> Self {
-        Self { cores, held: RefCell::default() }
+    pub fn new(cores: Cores, nodes: Rc<dyn Nodes>) -> Self {
+        Self { cores, nodes, held: RefCell::default(), lack: None }
+    }
+
+    /// What other nodes say that this one lacks is noted there.
+    pub fn noting_gaps<D: Disk>(self, hints: &HintQueues<D>) -> Self {
+        Self { lack: Some(hints.noting()), ..self }
     }
 
     /// Answers a call of the write path. `None`: it is no such call, or its body is of another release.
@@ -141,6 +162,14 @@ impl Writes {
         match call {
             Call::Write => self.write(body).await,
             Call::RegisterFields => self.register_fields(body).await,
+            Call::KnownFields => types::known(&self.cores, body).await,
+            Call::Files => shard_copy::serve(&self.cores, body).await,
+            Call::Bring => outside::serve(&self.cores, body).await,
+            Call::Debts => Some(coded::bytes_of(&watch::word(&self.cores).await)),
+            Call::Gaps => {
+                let noted = self.lack.as_ref()?(coded::whole(body).ok()?).await;
+                Some(if noted.is_ok() { vec![0] } else { Vec::new() })
+            }
             _ => None,
         }
     }
@@ -213,7 +242,7 @@ impl Writes {
         }
         match registrar() {
             Some(registrar) if registrar == this => {
-                self.cores.register_fields(group, asked).await.map_err(|error| error.to_string())
+                types::decide(&self.cores, &*self.nodes, group, asked).await
             }
             Some(other) => Err(format!("node {other} decides the types of this group")),
             None => Err(format!("no shard group {group}")),

@@ -20,8 +20,8 @@ bind-address = "127.0.0.1:8086"
 /// Sections that were called otherwise once.
 pub const OLD_SECTIONS: [(&str, &str); 1] = [("cluster", "coordinator")];
 
-/// Sections about several nodes. A single one has no use for them.
-const OF_SEVERAL_NODES: [&str; 2] = ["hinted-handoff", "anti-entropy"];
+/// Keys of the table of defaults, or sections of it, that change nothing.
+const WITHOUT_EFFECT: [&str; 2] = ["hinted-handoff.enabled", "anti-entropy."];
 
 /// Former keys that promise a protection this server does not give: it does not start while they are on.
 const PROTECTIONS: [(&str, &str, &str); 6] = [
@@ -78,23 +78,24 @@ impl Effective {
         Ok(Self { keys, former })
     }
 
-    /// As a file that can be fed back, sections and keys in the order of the table of defaults.
+    /// As a file that can be fed back, sections, keys and what is said of them as in the table of defaults.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
-        for (header, keys) in layers::outline() {
+        for (header, about, keys) in layers::outline() {
             let tables = match header {
                 "" => vec![&self.keys],
                 _ => tables(&self.keys, header.trim_matches(['[', ']'])),
             };
             for table in tables {
                 if !header.is_empty() {
-                    text += &format!("\n{header}\n");
+                    text += &format!("\n{}\n", with_comment(header, about));
                 }
                 if keys.is_empty() {
                     text += &toml::to_string(table).expect("what was read can be written");
                 }
-                for key in &keys {
-                    text += &format!("{key} = {}\n", table[*key]);
+                for (key, about) in &keys {
+                    text += &with_comment(&format!("{key} = {}", table[*key]), about);
+                    text.push('\n');
                 }
             }
         }
@@ -103,15 +104,9 @@ impl Effective {
 
     /// Keys that were set to something else than their default and change nothing.
     pub fn without_effect(&self) -> Vec<String> {
-        let known = layers::defaults();
         let mut names = names_set(&self.former, &layers::former(), "");
-        for section in OF_SEVERAL_NODES {
-            if let (Some(Value::Table(set)), Some(Value::Table(known))) =
-                (self.keys.get(section), known.get(section))
-            {
-                names.extend(names_set(set, known, &format!("{section}.")));
-            }
-        }
+        let known = names_set(&self.keys, &layers::defaults(), "").into_iter();
+        names.extend(known.filter(|name| WITHOUT_EFFECT.iter().any(|idle| name.starts_with(idle))));
         names
     }
 
@@ -123,6 +118,10 @@ impl Effective {
         config.check()?;
         Ok(config)
     }
+}
+
+fn with_comment(line: &str, comment: &str) -> String {
+    if comment.is_empty() { line.to_owned() } else { format!("{line:<38} # {comment}") }
 }
 
 /// The section of that name, or the listeners.

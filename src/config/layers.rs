@@ -19,14 +19,19 @@ pub fn defaults() -> Table {
     DEFAULTS.parse().expect("the table of defaults is good TOML")
 }
 
+/// A header or a key, and what is said of it.
+type Said = (&'static str, &'static str);
+
 /// The headers of the table of defaults with their keys, in its order. The first header is empty.
-pub fn outline() -> Vec<(&'static str, Vec<&'static str>)> {
-    let mut outline = vec![("", Vec::new())];
-    for line in DEFAULTS.lines().map(|line| line.split('#').next().unwrap_or_default().trim()) {
+pub fn outline() -> Vec<(&'static str, &'static str, Vec<Said>)> {
+    let mut outline = vec![("", "", Vec::new())];
+    for line in DEFAULTS.lines() {
+        let (line, said) = line.split_once('#').unwrap_or((line, ""));
+        let (line, said) = (line.trim(), said.trim());
         if line.starts_with('[') {
-            outline.push((line, Vec::new()));
-        } else if let (Some((key, _)), Some((_, keys))) = (line.split_once(" = "), outline.last_mut()) {
-            keys.push(key);
+            outline.push((line, said, Vec::new()));
+        } else if let (Some((key, _)), Some((_, _, keys))) = (line.split_once(" = "), outline.last_mut()) {
+            keys.push((key, said));
         }
     }
     outline

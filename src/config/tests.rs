@@ -141,6 +141,10 @@ fn a_section_can_be_added_to_what_is_printed() {
     let text = format!("{printed}\n[[udp]]\nenabled = true\n");
     let config = load(&text, &[]).unwrap();
     assert!(config.udp[1].enabled && !config.udp[0].enabled);
+    assert!(
+        printed.contains("\nindex-version = \"inmem\"                # without effect: there is one index\n"),
+        "{printed}"
+    );
     let sections: Vec<&str> = printed.lines().filter(|line| line.starts_with('[')).collect();
     assert!(sections.starts_with(&["[meta]", "[data]"]) && sections.contains(&"[[graphite]]"), "{printed}");
 }
@@ -186,7 +190,7 @@ fn former_keys_are_taken_and_those_that_are_on_are_told() {
         "{MINIMAL}max-series-per-database = 1000\nwal-dir = \"w\"\nwal-fsync-delay = \"100ms\"\n\
          max-values-per-tag = 100000\nquery-log-enabled = false\n[http]\nflux-enabled = true\n\
          [admin]\nenabled = true\nanything = 1\n[raft]\nport = 8090\n[cluster]\nshard-writer-timeout = \"5000ms\"\n\
-         [hinted-handoff]\nenabled = true\n[[udp]]\nudp-payload-size = 1400\n"
+         [hinted-handoff]\nenabled = true\nmax-size = 1000\n[anti-entropy]\nmax-sync = 2\n[[udp]]\nudp-payload-size = 1400\n"
     );
     assert_eq!(
         told(&text),
@@ -197,7 +201,8 @@ fn former_keys_are_taken_and_those_that_are_on_are_told() {
             "http.flux-enabled",
             "raft",
             "udp.udp-payload-size",
-            "hinted-handoff.enabled"
+            "anti-entropy.max-sync",
+            "hinted-handoff.enabled",
         ]
     );
     let variable = |name: &str| (name == "INFLUXDB_DATA_MAX_VALUES_PER_TAG").then(|| "7".to_owned());

@@ -7,12 +7,17 @@
 
 use std::cell::Cell;
 
-use tidemark_engine::model::Version;
+use tidemark_engine::model::{NodeId, Version};
 
 use crate::runtime::Gauges;
 
 /// Bits of the node word below the number of the core: nodes are numbered from 1 on.
 const NODE_BITS: u32 = 48;
+
+/// Who gave a version.
+pub fn node_of((_, node): Version) -> NodeId {
+    NodeId(node & ((1 << NODE_BITS) - 1))
+}
 
 /// One core's hand on the node's clock.
 pub(super) struct Clock {
@@ -83,5 +88,6 @@ mod tests {
         given.sort_unstable();
         given.dedup();
         assert_eq!(given.len(), 30);
+        assert!(given.into_iter().all(|version| node_of(version) == NodeId(1)));
     }
 }

@@ -18,8 +18,9 @@ pub mod request;
 mod scans;
 pub mod serve;
 pub mod start;
+pub mod under_way;
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -31,6 +32,7 @@ use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
+use tidemark_engine::together::together;
 use tidemark_engine::{Error, Result};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::uring::Accepted;
@@ -40,12 +42,16 @@ use cancelled::Cancelled;
 use clock::Clock;
 pub use counters::{CoreStats, CounterValues, Counters};
 pub use request::{
-    CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, SenderCount, TaggedStats,
+    CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered, SenderCount,
+    StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
+pub use serve::contents::ContentNow;
+pub use serve::files::FileRequest;
+pub use under_way::{Debts, GapClocks, Lag, UnderWay};
 
 use crate::meta::{Command, Data, MetaError, Outcome, ShardInfo, View};
-use crate::runtime::{Gauges, LocalFuture, Runtime};
+use crate::runtime::{Gauges, LocalFuture, Runtime, host};
 
 /// Bytes one core may have in flight to another: a few of the largest usual batches. More only moves the queue.
 const PAIR_BYTES_MAX: u64 = 32 << 20;
@@ -53,6 +59,9 @@ const PAIR_BYTES_MAX: u64 = 32 << 20;
 /// Of questions about the types of fields. A write asks them while it holds bytes of its own kind: with one credit for both,
 /// two cores that are full of each other's writes would wait for each other.
 const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
+
+/// A core that does not answer within this is not well.
+const CORE_ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// Bytes of chunks that travel together: waking another core costs as much as copying this.
 const SCAN_PIECE_BYTES: u64 = 64 << 10;
@@ -131,6 +140,12 @@ struct Inner {
     /// Queries running per core.
     queries: Gauges,
     clock: Clock,
+    /// The greatest one in the WALs of this core's former run.
+    replayed_clock: Cell<u64>,
+    /// The clock when all was there to serve.
+    started: Cell<u64>,
+    under_way: UnderWay,
+    lag: RefCell<Rc<Lag>>,
     /// The other cores that had a part in the last scan, if this core had one, too.
     scanned_with: RefCell<Vec<usize>>,
     write_timeout: Duration,
@@ -226,6 +241,10 @@ impl Cores {
             first_change,
             queries: end.queries.clone(),
             clock: Clock::new(end.clocks.clone(), end.core, node, wall_ns, monotonic_ns),
+            replayed_clock: Cell::default(),
+            started: Cell::default(),
+            under_way: UnderWay::default(),
+            lag: RefCell::default(),
             scanned_with: RefCell::default(),
             write_timeout,
             node,
@@ -294,6 +313,35 @@ impl Cores {
         self.0.clock.see(clock, self.0.runtime.monotonic_ns());
     }
 
+    /// All that is given a version from now on belongs to this run.
+    pub fn note_start(&self) {
+        self.0.started.set(self.version().0);
+    }
+
+    /// When the former run last wrote anything on this core.
+    pub fn replayed_clock(&self) -> u64 {
+        self.0.replayed_clock.get()
+    }
+
+    /// What has a greater clock was not before this start.
+    pub fn started(&self) -> u64 {
+        self.0.started.get()
+    }
+
+    /// Where is noted what gets a version here and goes to other nodes, too.
+    pub fn under_way(&self) -> &UnderWay {
+        &self.0.under_way
+    }
+
+    /// How far the nodes are.
+    pub fn lag(&self) -> Rc<Lag> {
+        Rc::clone(&self.0.lag.borrow())
+    }
+
+    fn set_lag(&self, lag: Lag) {
+        *self.0.lag.borrow_mut() = Rc::new(lag);
+    }
+
     /// The core of this node that has a shard; `None`: it is on other nodes alone.
     pub fn core_of(&self, shard: &ShardInfo) -> Option<usize> {
         let owner = shard.owner(NodeId(self.node()))?;
@@ -360,6 +408,19 @@ impl Cores {
         }
     }
 
+    /// Those of these fields that this node knows, with their types.
+    pub async fn known_fields(
+        &self,
+        group: ShardGroupId,
+        asked: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        let core = placement::registrar_of(group, self.count());
+        match self.call(core, CoreRequest::KnownFields { group, asked }).await? {
+            CoreReply::Fields(fields) => fields,
+            _ => Err(mismatch()),
+        }
+    }
+
     /// This core's copy of field types, to check batches by that leave the node. `None` while it starts.
     pub fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         Some(self.0.local.get()?.field_types())
@@ -372,12 +433,42 @@ impl Cores {
         }
     }
 
+    /// What a core owes the nodes; `None`: it does not know yet.
+    pub async fn debts(&self, core: usize) -> Result<Option<Debts>> {
+        match self.call(core, CoreRequest::Debts).await? {
+            CoreReply::Debts(debts) => Ok(debts),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Files of shards: what is asked and answered is told in [`FileRequest`].
+    pub async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
+        match self.call(core, CoreRequest::File(request)).await? {
+            CoreReply::File(answer) => answer,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Has a core keep for all owners what it took from a node since a clock; how many writes.
+    pub async fn hand_on(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
+        match self.call(core, CoreRequest::HandOn { from, since }).await? {
+            CoreReply::HandedOn(count) => count,
+            _ => Err(mismatch()),
+        }
+    }
+
     /// A request that is answered by "done".
     pub async fn ask(&self, core: usize, request: CoreRequest) -> Result<()> {
         match self.call(core, request).await? {
             CoreReply::Done(done) => done,
             _ => Err(mismatch()),
         }
+    }
+
+    /// Tells all other cores the same, and waits until they have done it. One that is gone ends the process.
+    pub async fn ask_others(&self, request: impl Fn() -> CoreRequest) {
+        let others = (0..self.count()).filter(|&core| core != self.this());
+        let _ = together(others.map(|core| self.ask(core, request())).collect()).await;
     }
 
     pub async fn stats(&self, core: usize) -> Result<CoreStats> {
@@ -439,6 +530,44 @@ impl Cores {
         }
     }
 
+    /// What statements cost that were asked of a core.
+    pub async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
+        match self.call(core, CoreRequest::StatementStats).await? {
+            CoreReply::Statements(stats) => Ok(stats),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// What the node remembers of its last hour.
+    pub async fn remembered(&self, since_ms: i64) -> Result<Remembered> {
+        match self.call(0, CoreRequest::Remembered { since_ms }).await? {
+            CoreReply::Remembered(remembered) => Ok(*remembered),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// The node's refused lines for a database, or all: the newest first.
+    pub async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
+        match self.call(0, CoreRequest::Rejects { database }).await? {
+            CoreReply::Rejects(rejects) => rejects,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// What keeps this node from writing: a sentence of the process, and one per core.
+    pub async fn troubles(&self) -> Vec<String> {
+        let checks = (0..self.count()).map(|core| async move {
+            let asked = self.ask(core, CoreRequest::CheckWritable);
+            match self.runtime().timeout(CORE_ANSWER_MAX, asked).await {
+                Some(Ok(())) => None,
+                Some(Err(error)) => Some(format!("core {core}: {error}")),
+                None => Some(format!("core {core} does not answer")),
+            }
+        });
+        let of_cores = together(checks.collect()).await.into_iter().flatten();
+        host::short_of_files().into_iter().chain(of_cores).collect()
+    }
+
     /// What these shards of a core hold.
     pub async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
         match self.call(core, CoreRequest::ShardStats(shards)).await? {
@@ -454,6 +583,19 @@ impl Cores {
             Ok(_) => Err(MetaError::Unavailable(mismatch().to_string())),
             Err(error) => Err(MetaError::Unavailable(error.to_string())),
         }
+    }
+
+    /// The node that decides about the catalogue, as far as this one knows. It also does what one node does for all.
+    pub async fn leader(&self) -> Option<NodeId> {
+        match self.call(0, CoreRequest::Leader).await {
+            Ok(CoreReply::Leader(leader)) => leader,
+            _ => None,
+        }
+    }
+
+    /// Whether this node does what one node does for all.
+    pub async fn leads(&self) -> bool {
+        self.leader().await == Some(NodeId(self.node()))
     }
 
     /// Before anybody is told that something does not exist: waits until this node has the catalogue that the leader has now, for

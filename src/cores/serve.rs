@@ -5,7 +5,10 @@
 //!
 //! Beside [`super::start`] the only place that touches a [`Store`].
 
-use std::cell::RefCell;
+pub mod contents;
+pub mod files;
+
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -14,21 +17,24 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldTypes;
-use tidemark_engine::model::ShardId;
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
 use tidemark_engine::store::{ShardWrite, Step, Store, WriteOutcome};
-use tidemark_engine::together::together;
 use tidemark_engine::{Error, Result};
 use tidemark_net::socket::uring::Accepted;
 
 use super::calls::answer;
 use super::cancelled::until_cancelled;
-use super::request::{KillOutcome, LateMark, LateWatch, QueryInfo, SenderCount, TaggedStats};
+use super::clock::node_of;
+use super::request::{
+    KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered, SenderCount, StatementStats, TaggedStats,
+};
 use super::scans::next_piece;
 use super::start::log_field_damages;
+use super::under_way::{Debts, GapClocks, Lag};
 use super::{CoreReply, CoreRequest, CoreStats, Cores, Local, Message, PulledScan, ScanPiece};
-use crate::meta::{Applied, Command, Data, Decision, MetaError, MetaStore, Outcome};
+use crate::meta::{Applied, Command, Data, Decision, MetaError, MetaStore, Outcome, OwnerState};
 use crate::runtime::{LocalFuture, Priority, Runtime};
 
 /// Bytes of a merge between two looks at the other queues.
@@ -39,6 +45,10 @@ const FIELDS_ASKED_AT_ONCE: usize = 1_024;
 
 /// Who asks for what does not exist here may wait so long for the leader's word.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+
+/// A core with this many new values a second fills a file within some seconds. Measured over so long, ns.
+const BUSY_VALUES: u64 = 500_000;
+const BUSY_OVER_NS: u64 = 400_000_000;
 
 /// After a background step that failed: the disk may recover, the log must not fill.
 const BACKGROUND_RETRY: Duration = Duration::from_secs(5);
@@ -60,8 +70,20 @@ pub trait NodeServices: 'static {
         name: String,
         time: i64,
     ) -> LocalFuture<Result<(), String>>;
+    /// By node, the least clock of what is kept for it on this core; `None`: what a former start kept is still being read.
+    fn hinted(&self) -> Option<Vec<(NodeId, u64)>>;
+    /// What nodes lack that this core knows of, and that is not kept for them.
+    fn gaps(&self) -> GapClocks;
+    /// Keeps the bytes of batches for all other owners of their shards; durable when it answers.
+    fn keep_for_others(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
     fn count_senders(&self, begin: bool) -> Vec<SenderCount>;
     fn tagged_stats(&self) -> Vec<TaggedStats>;
+    fn statement_stats(&self) -> Vec<StatementStats>;
+    fn remembered(&self, since_ms: i64) -> Remembered;
+    /// Lines for a database were refused on another core. Without a way in for long bodies there is nothing to do.
+    fn watch_rejects(&self, _database: &str) {}
+    fn keep_rejects(&self, rejects: Vec<Reject>);
+    fn rejects(&self, database: String) -> LocalFuture<Result<Vec<Reject>>>;
 }
 
 /// Never waits for anything but the mailbox.
@@ -147,12 +169,7 @@ pub(super) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
 pub(super) async fn spread_refusal<D: Disk>(store: Store<D>, cores: Cores) {
     let reason = store.refused().await;
     tracing::error!(%reason, core = cores.this(), "no more writes are taken, reads go on; restart to write again");
-    let told = (0..cores.count()).filter(|&core| core != cores.this()).map(|core| {
-        let (cores, reason) = (cores.clone(), reason.clone());
-        async move { cores.ask(core, CoreRequest::Refuse(reason)).await }
-    });
-    // A core that is gone ends the process.
-    let _ = together(told.collect()).await;
+    cores.ask_others(|| CoreRequest::Refuse(reason.clone())).await;
 }
 
 /// On core 0: whatever is decided, by this node or another, all cores have it, one state after the other; and what is gone with
@@ -162,6 +179,10 @@ pub(super) async fn follow_catalogue<D: Disk>(server: Rc<Server<D>>, applied: fl
         for newer in applied.drain() {
             data = newer.data;
             dropped_shards.extend(newer.dropped_shards);
+        }
+        let before = server.cores.view().current();
+        if data.nodes.len() > 1 {
+            dropped_shards.extend(before.shards_left_in(&data, NodeId(server.cores.node())));
         }
         server.install(data).await;
         if !dropped_shards.is_empty() {
@@ -178,6 +199,9 @@ pub struct Server<D: Disk> {
     /// On core 0.
     meta: Option<MetaStore>,
     services: Rc<dyn NodeServices>,
+    contents: RefCell<contents::Contents>,
+    /// When it was last looked how many values were written, how many, and whether they came fast.
+    written: Cell<(u64, u64, bool)>,
 }
 
 impl<D: Disk> Local for Rc<Server<D>> {
@@ -216,25 +240,28 @@ impl<D: Disk> Server<D> {
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
     ) -> Self {
-        Self { store, cores, meta, services }
+        Self { store, cores, meta, services, contents: RefCell::default(), written: Cell::default() }
     }
 
     async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         self.answer(request).await
     }
 
-    async fn answer(&self, request: CoreRequest) -> CoreReply {
+    async fn answer(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         let reply = self.reply_to(request).await;
         // Whoever sees the reply sees the number too.
         self.cores.note_schema_changes(self.store.schema_changes());
         reply
     }
 
-    async fn reply_to(&self, request: CoreRequest) -> CoreReply {
+    async fn reply_to(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         match request {
             CoreRequest::Write { writes } => CoreReply::Written(self.write(writes).await),
             CoreRequest::RegisterFields { group, asked } => {
                 CoreReply::Fields(self.store.register_fields(group, asked).await)
+            }
+            CoreRequest::KnownFields { group, asked } => {
+                CoreReply::Fields(self.store.known_fields(group, asked).await)
             }
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
             CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
@@ -243,12 +270,25 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::Catalog(request) => CoreReply::Catalog(self.catalog(request).await),
             CoreRequest::Propose(command) => CoreReply::Proposed(self.propose(command).await),
+            CoreRequest::Leader => {
+                let this = NodeId(self.cores.node());
+                CoreReply::Leader(self.meta.as_ref().and_then(|meta| meta.leading_node(this)))
+            }
             CoreRequest::CatchUp => {
                 self.catch_up().await;
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::Install(data) => {
                 self.take_over(data);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::Debts => CoreReply::Debts(self.debts()),
+            CoreRequest::HandOn { from, since } => CoreReply::HandedOn(self.hand_on(from, since).await),
+            CoreRequest::Follow(lag) => {
+                self.store.set_mark(lag.mark);
+                self.store.keep_since(self.cores.version().0, lag.settled);
+                self.give_up_damaged(&lag);
+                self.cores.set_lag(lag);
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::Refuse(reason) => {
@@ -266,6 +306,20 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::CountSenders(begin) => CoreReply::Senders(self.services.count_senders(begin)),
             CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
+            CoreRequest::StatementStats => CoreReply::Statements(self.services.statement_stats()),
+            CoreRequest::WatchRejects(database) => {
+                self.services.watch_rejects(&database);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::KeepRejects(rejects) => {
+                self.services.keep_rejects(rejects);
+                CoreReply::Done(Ok(()))
+            }
+            CoreRequest::Rejects { database } => CoreReply::Rejects(self.services.rejects(database).await),
+            CoreRequest::Remembered { since_ms } => {
+                CoreReply::Remembered(Box::new(self.services.remembered(since_ms)))
+            }
+            CoreRequest::File(request) => CoreReply::File(self.file(request).await),
             CoreRequest::ShardStats(shards) => CoreReply::Shards(self.store.shard_stats(&shards).await),
         }
     }
@@ -321,12 +375,7 @@ impl<D: Disk> Server<D> {
 
     /// Gives a newer state to all cores, this one last: what it has, all have.
     async fn install(&self, data: Arc<Data>) {
-        let others = (0..self.cores.count()).filter(|&core| core != self.cores.this()).map(|core| {
-            let (cores, data) = (self.cores.clone(), Arc::clone(&data));
-            async move { cores.ask(core, CoreRequest::Install(data)).await }
-        });
-        // A core that is gone ends the process.
-        let _ = together(others.collect()).await;
+        self.cores.ask_others(|| CoreRequest::Install(Arc::clone(&data))).await;
         self.take_over(data);
     }
 
@@ -336,8 +385,70 @@ impl<D: Disk> Server<D> {
             // From now on others send writes, and some of them late.
             self.store.set_mark(0);
         }
+        self.follow_owners(&data);
         self.cores.view().install(data);
         self.services.catalogue_changed();
+    }
+
+    fn debts(&self) -> Option<Debts> {
+        let (clock, owed) = (self.cores.version().0, self.cores.under_way().oldest());
+        let settled = owed.values().copied().fold(clock, u64::min);
+        let mut debts = Debts { clock, settled, owed, gaps: self.services.gaps(), is_busy: self.is_busy() };
+        for (node, clock) in self.services.hinted()? {
+            debts.owe(node, clock);
+        }
+        Some(debts)
+    }
+
+    fn is_busy(&self) -> bool {
+        let (now_ns, values) = (self.now_ns(), self.store.values_written());
+        let (since_ns, before, _) = self.written.get();
+        if now_ns >= since_ns + BUSY_OVER_NS {
+            let is_busy =
+                (values - before).saturating_mul(1_000_000_000) / (now_ns - since_ns) >= BUSY_VALUES;
+            self.written.set((now_ns, values, is_busy));
+        }
+        self.written.get().2
+    }
+
+    /// Shards that this node is to have and lacks older rows of.
+    pub(super) fn follow_owners(&self, data: &Data) {
+        let joining = data.shards_of(NodeId(self.cores.node()));
+        let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);
+        let joining = joining.map(|(_, shard, _)| shard.id).collect();
+        self.store.set_joining(joining);
+    }
+
+    /// Where others have all of a shard, damage is mended with a copy of theirs: this node's own goes, and it gets another one.
+    fn give_up_damaged(&self, lag: &Lag) {
+        let (data, this) = (self.cores.view().current(), NodeId(self.cores.node()));
+        let is_silent = |node: NodeId| lag.silent.iter().any(|(silent, _)| *silent == node);
+        for ShardRef { shard, group } in self.store.take_damaged() {
+            let info = data.live_group(group).and_then(|group| group.shard(shard));
+            let mut others = info.into_iter().flat_map(|info| info.serving()).filter(|node| *node != this);
+            if !others.any(|node| !lag.is_behind(node) && !is_silent(node)) {
+                continue;
+            }
+            tracing::warn!(
+                shard = shard.0,
+                "damaged files: this node's copy is given up, and made anew from another one"
+            );
+            let cores = self.cores.clone();
+            self.cores.runtime().spawn(Priority::Background, async move {
+                // Who reads the damage again tries again.
+                let _ = cores.propose(Command::GiveUpCopy { group, shard, node: this }).await;
+            });
+        }
+    }
+
+    async fn hand_on(&self, from: NodeId, since: u64) -> Result<u64> {
+        let (mut recent, mut count) = (self.store.recent(since).await?, 0);
+        while let Some(writes) = recent.next(|version| version.0 >= since && node_of(version) == from).await?
+        {
+            count += writes.len() as u64;
+            self.services.keep_for_others(writes).await?;
+        }
+        Ok(count)
     }
 
     fn remove(&self, gone: Vec<ShardRef>) {

@@ -22,7 +22,7 @@ use tidemark_net::socket::uring::Accepted;
 
 use super::placement::registrar_of;
 use super::serve::{NodeServices, Server, background, drain, follow_catalogue, spread_refusal};
-use super::{CoreRequest, Cores, MeshEnd};
+use super::{CoreRequest, Cores, Lag, MeshEnd};
 use crate::meta::{Data, MetaStore, View};
 use crate::runtime::{Gauges, Priority, Runtime};
 
@@ -94,6 +94,7 @@ pub struct StoreSetup {
     pub wal_segment_bytes: u64,
     pub wal_bytes_max: u64,
     pub cold_codec: bool,
+    pub files_open_max: usize,
     pub scrub_interval_ns: u64,
 }
 
@@ -178,10 +179,13 @@ pub async fn open<D: Disk>(
     let mut options = store_options(&cores, &data, store_setup);
     if data.nodes.len() > 1 {
         options.mark = 0;
+        // Until it has heard of the others what it has missed.
+        cores.set_lag(Lag { behind: vec![node], returning: vec![node], ..Lag::default() });
     }
     options.on_replay = Rc::new(replayed.of_core(end.core));
     let (store, foreign) = Store::open(disk, options).await?;
     cores.see_clock(store.replayed_clock());
+    cores.0.replayed_clock.set(store.replayed_clock());
     log_replays(&store);
     log_field_damages(&store);
 
@@ -193,6 +197,7 @@ pub async fn open<D: Disk>(
     });
     let meta = first.map(|(meta, _)| meta);
     let server = Rc::new(Server::new(store.clone(), cores.clone(), meta.clone(), services));
+    server.follow_owners(&data);
     assert!(cores.0.local.set(Rc::new(Rc::clone(&server))).is_ok(), "BUG: a core opened twice");
     if let Some(meta) = meta {
         runtime.spawn(Priority::Control, follow_catalogue(Rc::clone(&server), meta.applied()));
@@ -257,6 +262,7 @@ fn store_options(cores: &Cores, data: &Data, setup: StoreSetup) -> StoreOptions 
         wal_bytes_max: setup.wal_bytes_max,
         cold_codec: setup.cold_codec,
         scrub_interval_ns: setup.scrub_interval_ns,
+        files_open_max: setup.files_open_max,
         ..StoreOptions::new(setup.wal_id, setup.bytes)
     }
 }

@@ -9,6 +9,7 @@ use http::header::AUTHORIZATION;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
 
+use super::origin::is_forwarded;
 use super::{Head, Http, Parameters};
 use crate::error::ApiError;
 use crate::meta::UserInfo;
@@ -65,7 +66,8 @@ impl Http {
 
     /// Lets administrators see what the server tells about itself, and whoever is on this machine already.
     pub(crate) async fn authorize_debug(self: &Rc<Self>, head: &Head) -> Result<(), ApiError> {
-        if !self.config.http.auth_enabled || (!self.config.http.pprof_auth_enabled && head.peer.is_local()) {
+        let is_here = head.peer.is_local() && !is_forwarded(&head.parts.headers);
+        if !self.config.http.auth_enabled || (!self.config.http.pprof_auth_enabled && is_here) {
             return Ok(());
         }
         self.authorize_admin(head).await

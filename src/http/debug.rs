@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use http::Response;
 use serde_json::{Map, Value, json};
+use tidemark_engine::pace::Pace;
 use tidemark_net::http1::Answer;
 
 use super::reply::{self, JSON};
@@ -13,13 +14,30 @@ use super::request_track::Counting;
 use super::{Head, Http};
 use crate::cores::CoreStats;
 use crate::error::ApiError;
-use crate::stats;
+use crate::stats::{self, Statistic};
 
 /// Longest interval of `/debug/requests`.
 const REQUESTS_INTERVAL_MAX: Duration = Duration::from_secs(6 * 3600);
 
 const PROMETHEUS: http::HeaderValue =
     http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+/// Nanoseconds, about, that a statistic takes to be written.
+const STATISTIC_NS: u64 = 2_000;
+
+/// A member of an object.
+fn put_statistic(out: &mut String, statistic: &Statistic) {
+    let text = |text: &str| Value::from(text).to_string();
+    let _ = write!(out, "{}: {{\"name\":{},\"tags\":{{", text(&statistic.key), text(statistic.name));
+    for (at, (name, value)) in statistic.tags.iter().enumerate() {
+        let _ = write!(out, "{}\"{name}\":{}", if at > 0 { "," } else { "" }, text(value));
+    }
+    out.push_str("},\"values\":{");
+    for (at, (name, value)) in statistic.values.iter().enumerate() {
+        let _ = write!(out, "{}\"{name}\":{value}", if at > 0 { "," } else { "" });
+    }
+    out.push_str("}}");
+}
 
 impl Http {
     async fn all_stats(&self) -> Vec<CoreStats> {
@@ -30,30 +48,25 @@ impl Http {
     pub(super) async fn debug_vars(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         self.authorize_debug(head).await?;
         let cores = self.all_stats().await;
-        let mut vars = Map::new();
         let now_ns = self.cores.runtime().wall_ns();
         let time = |ns: i64| chrono::DateTime::from_timestamp_nanos(ns).to_rfc3339();
-        vars.insert(
-            "system".into(),
-            json!({
-                "currentTime": time(now_ns),
-                "started": time(self.started_ns),
-                "uptime": (now_ns - self.started_ns) / 1_000_000_000,
-            }),
-        );
-        vars.insert("cmdline".into(), json!(std::env::args().collect::<Vec<_>>()));
-        vars.insert("memstats".into(), stats::memory());
+        let system = json!({
+            "currentTime": time(now_ns),
+            "started": time(self.started_ns),
+            "uptime": (now_ns - self.started_ns) / 1_000_000_000,
+        });
         let tagged = stats::tagged(&self.cores).await;
         let of_shards = stats::shards::statistics(&self.cores, &self.config).await;
+        // There are some for every shard: each is written as it comes, a member a line.
+        let mut body = String::from("{\n");
+        let _ = write!(body, "\"system\": {system},\n\"memstats\": {},\n", stats::memory());
+        let pace = Pace::new();
         for statistic in stats::statistics(&cores, &self.config).into_iter().chain(tagged).chain(of_shards) {
-            let values: Map<String, Value> =
-                statistic.values.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
-            let tags: Map<String, Value> =
-                statistic.tags.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
-            vars.insert(statistic.key, json!({ "name": statistic.name, "tags": tags, "values": values }));
+            put_statistic(&mut body, &statistic);
+            body.push_str(",\n");
+            pace.spent(STATISTIC_NS).await;
         }
-        let mut body = serde_json::to_string_pretty(&Value::Object(vars)).unwrap_or_default();
-        body.push('\n');
+        let _ = write!(body, "\"cmdline\": {}\n}}\n", json!(std::env::args().collect::<Vec<_>>()));
         Ok(reply::whole(200, JSON, body))
     }
 
@@ -97,5 +110,29 @@ impl Http {
             .map(|(who, (writes, queries))| (who, json!({ "writes": writes, "queries": queries })))
             .collect();
         Ok(reply::whole(200, JSON, format!("{}\n", Value::Object(body))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_statistic_is_a_member_whatever_its_tags_hold() {
+        let statistic = Statistic {
+            key: "shard:\"x\"".to_owned(),
+            name: "shard",
+            tags: vec![("database", "a\\\n".to_owned()), ("id", "1".to_owned())],
+            values: vec![("diskBytes", 5), ("writeReq", -1)],
+        };
+        let mut body = "{".to_owned();
+        put_statistic(&mut body, &statistic);
+        body.push('}');
+        let want = json!({ "shard:\"x\"": {
+            "name": "shard",
+            "tags": { "database": "a\\\n", "id": "1" },
+            "values": { "diskBytes": 5, "writeReq": -1 },
+        } });
+        assert_eq!(serde_json::from_str::<Value>(&body).expect("JSON"), want);
     }
 }

@@ -5,13 +5,17 @@
 
 mod access_log;
 pub mod auth;
+mod console;
 mod continuous_query;
 mod debug;
 pub mod encode;
+mod moving;
+mod origin;
 mod parameters;
 mod ping;
 mod prometheus;
 mod query;
+mod rejects;
 mod reply;
 pub mod request_track;
 mod throttle;
@@ -58,6 +62,7 @@ pub struct Http {
     throttle: throttle::Throttle,
     pub credentials: Rc<Credentials>,
     pub requests: request_track::RequestTrack,
+    watch: rejects::Watch,
     pub writer: Rc<Writer<Owners>>,
     pub executor: Executor,
     /// When the process started: wall clock, ns.
@@ -106,12 +111,15 @@ enum Route {
     ProcessContinuousQueries,
     PrometheusWrite,
     PrometheusRead,
+    Moving,
     FluxOff,
     V2Off,
+    Console,
+    ConsoleApi,
 }
 
 /// Path, methods, what answers.
-const ROUTES: [(&str, &[Method], Route); 19] = [
+const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -123,6 +131,12 @@ const ROUTES: [(&str, &[Method], Route); 19] = [
     ("/api/v2/query/analyze", &[Method::POST], Route::FluxOff),
     ("/api/v2/query/ast", &[Method::POST], Route::FluxOff),
     ("/data/process_continuous_queries", &[Method::POST], Route::ProcessContinuousQueries),
+    ("/move/catalogue", &[Method::GET, Method::POST], Route::Moving),
+    ("/move/fields", &[Method::POST], Route::Moving),
+    ("/move/file", &[Method::GET, Method::POST], Route::Moving),
+    ("/move/files", &[Method::GET], Route::Moving),
+    ("/move/moment", &[Method::GET], Route::Moving),
+    ("/move/room", &[Method::GET], Route::Moving),
     ("/ping", &[Method::GET, Method::HEAD], Route::Ping),
     ("/status", &[Method::GET, Method::HEAD], Route::Status),
     ("/health", &[Method::GET, Method::HEAD], Route::Health),
@@ -133,8 +147,15 @@ const ROUTES: [(&str, &[Method], Route); 19] = [
     ("/debug/vars/", &[Method::GET], Route::DebugVars),
 ];
 
-fn route(method: &Method, path: &str) -> Result<Route, Response<Answer>> {
+fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<Answer>> {
+    let (method, path) = (&parts.method, parts.uri.path());
     let mut allowed = Vec::new();
+    if has_console && console::serves(path, &parts.headers) {
+        if [Method::GET, Method::HEAD].contains(method) {
+            return Ok(if path.starts_with(console::API) { Route::ConsoleApi } else { Route::Console });
+        }
+        allowed.extend(["GET", "HEAD"]);
+    }
     for (known, methods, route) in ROUTES {
         if known == path {
             if methods.contains(method) {
@@ -171,6 +192,7 @@ impl Http {
         });
         let started_ns = cores.runtime().wall_ns();
         let writer = Rc::new(Writer::new(Owners::new(cores.clone(), config.engine.slices)));
+        cores.runtime().spawn(Priority::Background, writer.rejects.look_through(cores.clone()));
         Self {
             executor: Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max),
             writer,
@@ -178,6 +200,7 @@ impl Http {
             throttle: throttle::Throttle::new(&config.http, cores.count()),
             credentials: Rc::default(),
             requests: request_track::RequestTrack::default(),
+            watch: rejects::Watch::default(),
             connections: Connections::new({
                 let runtime = cores.runtime().clone();
                 move || runtime.monotonic_ms()
@@ -196,6 +219,8 @@ impl Http {
         let served = self.connections.serve(stream, |peer, request| {
             match request.uri().path() {
                 "/query" | "/api/v1/prom/read" => place.set(Priority::Answer),
+                // Who looks at the server does not hold up its writes.
+                path if path.starts_with(console::FOLDER) => place.set(Priority::Answer),
                 _ => place.set(Priority::Ingest),
             }
             let http = Rc::clone(self);
@@ -227,7 +252,7 @@ impl Http {
             };
             self.requests.note(who, path.ends_with("/write"));
         }
-        let mut reply = match route(&head.parts.method, head.parts.uri.path()) {
+        let mut reply = match route(&head.parts, self.config.http.console_enabled) {
             _ if lacks_host(&head.parts) => reply::whole(400, reply::TEXT, NO_HOST),
             Ok(route) => self
                 .handle(route, &head, body)
@@ -245,7 +270,9 @@ impl Http {
             500..=599 => counters::add(&counters.server_errors, 1),
             _ => {}
         }
-        if let Some(log) = &self.access_log {
+        // An open page asks every second.
+        let is_page = head.parts.uri.path().starts_with(console::FOLDER) && !reply.status().is_client_error();
+        if let Some(log) = self.access_log.as_ref().filter(|_| !is_page) {
             log.write(&self.config.http, &head, &reply, runtime.wall_ns(), took_ns);
         }
         if zips(&head.parts.headers, head.parts.uri.path(), &reply) {
@@ -278,6 +305,9 @@ impl Http {
             Route::ProcessContinuousQueries => self.process_continuous_queries(head).await,
             Route::PrometheusWrite => self.prometheus_write(head, body).await,
             Route::PrometheusRead => self.prometheus_read(head, body).await,
+            Route::Console => self.console_file(head),
+            Route::ConsoleApi => self.console_api(head).await,
+            Route::Moving => self.moving(head, body).await,
             Route::FluxOff => Err(ApiError::forbidden(
                 "Flux query service disabled. Flux is not part of this server: ask /query in InfluxQL.",
             )),
@@ -314,8 +344,11 @@ fn zips(headers: &HeaderMap, path: &str, reply: &Response<Answer>) -> bool {
         .get(header::ACCEPT_ENCODING)
         .and_then(|value| value.to_str().ok())
         .is_some_and(|value| value.contains("gzip"));
-    let compressible =
-        path == "/query" || path == "/metrics" || path == "/debug/vars" || path.starts_with("/api/");
+    let compressible = path == "/query"
+        || path == "/metrics"
+        || path == "/debug/vars"
+        || path.starts_with("/api/")
+        || path.starts_with(console::API);
     accepts
         && compressible
         && !reply.headers().contains_key(header::CONTENT_ENCODING)

@@ -1,7 +1,6 @@
 //! Whether the server is there, and whether it can do its work.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use http::Response;
 use serde_json::json;
@@ -9,11 +8,8 @@ use tidemark_net::http1::Answer;
 
 use super::reply::{self, INFLUXDB_VERSION, JSON};
 use super::{Head, Http};
-use crate::cores::{CoreRequest, counters};
+use crate::cores::counters;
 use crate::error::ApiError;
-
-/// A core that does not answer within this is not well.
-const CORE_ANSWER_MAX: Duration = Duration::from_secs(2);
 
 impl Http {
     /// 204, or the version for `?verbose=true`.
@@ -38,7 +34,7 @@ impl Http {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
-        let troubles = self.troubles().await;
+        let troubles = self.cores.troubles().await;
         let (status, word, message) = match troubles.first() {
             None => (200, "pass", "ready for queries and writes".to_owned()),
             Some(trouble) => (503, "fail", trouble.clone()),
@@ -62,7 +58,8 @@ impl Http {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
-        let troubles = if head.parameters.get("for") == "read" { Vec::new() } else { self.troubles().await };
+        let troubles =
+            if head.parameters.get("for") == "read" { Vec::new() } else { self.cores.troubles().await };
         let up_seconds = (self.cores.runtime().wall_ns() - self.started_ns) / 1_000_000_000;
         match troubles.first() {
             None => Ok(reply::whole(
@@ -72,19 +69,5 @@ impl Http {
             )),
             Some(trouble) => Err(ApiError::overload(trouble.clone())),
         }
-    }
-
-    /// What keeps this node from writing, a sentence per core.
-    async fn troubles(&self) -> Vec<String> {
-        let mut troubles = Vec::new();
-        for core in 0..self.cores.count() {
-            let asked = self.cores.ask(core, CoreRequest::CheckWritable);
-            match self.cores.runtime().timeout(CORE_ANSWER_MAX, asked).await {
-                Some(Ok(())) => {}
-                Some(Err(error)) => troubles.push(format!("core {core}: {error}")),
-                None => troubles.push(format!("core {core} does not answer")),
-            }
-        }
-        troubles
     }
 }

@@ -17,6 +17,7 @@ use tidemark_engine::pace::Pace;
 use tidemark_net::http1::{Answer, RequestBody};
 use tidemark_net::pool::Reservation;
 
+use super::rejects::senders;
 use super::write::Target;
 use super::{Head, Http, reply};
 use crate::cores::counters;
@@ -73,14 +74,15 @@ impl Http {
         let consistency = self.authorized_target(head, &target, user).await?;
         let (bytes, _room) = self.snappy_body(head, body).await?;
         let message = message::WriteRequest::decode(bytes).map_err(bad_message)?;
-        let request = self.request(&target, consistency);
-        self.count(self.write_series(&request, &message.timeseries).await)?;
+        let request = self.request(&target, consistency, head);
+        self.count(self.write_series(head, &request, &message.timeseries).await)?;
         Ok(reply::no_content())
     }
 
     /// Stores all samples that can be. A piece that finds no room ends it: the sender repeats the whole request.
     async fn write_series(
         &self,
+        head: &Head,
         request: &WriteRequest<'_>,
         all: &[TimeSeries],
     ) -> Result<Written, WriteError> {
@@ -98,14 +100,25 @@ impl Http {
             }
             left_out += series.histograms.len() as u64;
             if points.bytes() >= PIECE_BYTES {
-                sum.add(self.writer.write_points(request, &points).await)?;
-                points = Points::new(request.validate_keys);
+                let piece = std::mem::replace(&mut points, Points::new(request.validate_keys));
+                sum.add(self.write_piece(head, request, piece).await)?;
             }
             pace.spent(SERIES_NS).await;
         }
         counters::add(&self.cores.counters().prometheus_samples_left_out, left_out);
-        sum.add(self.writer.write_points(request, &points).await)?;
+        sum.add(self.write_piece(head, request, points).await)?;
         sum.all()
+    }
+
+    async fn write_piece(
+        &self,
+        head: &Head,
+        request: &WriteRequest<'_>,
+        points: Points,
+    ) -> Result<Written, WriteError> {
+        let written = self.writer.write_points(request, &points).await;
+        self.writer.rejects.note_points(request, &written, points, || senders(head));
+        written
     }
 
     /// One query's series and samples.

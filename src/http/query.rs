@@ -82,9 +82,10 @@ impl Http {
             false => None,
             true => self.authenticate_with(head, &parameters).await?,
         };
-        // A query that was sent from a file may begin with that file's mark.
-        let text = parameters.get("q").trim_start_matches('\u{feff}');
-        if text.trim().is_empty() {
+        // A query that was sent from a file may begin with that file's mark. Blanks around it do not count, so that errors name
+        // the same characters as InfluxDB's.
+        let text = parameters.get("q").trim_start_matches('\u{feff}').trim();
+        if text.is_empty() {
             return Err(ApiError::bad_request("missing required parameter \"q\""));
         }
         let bound = bound(parameters.get("params"))
@@ -97,6 +98,7 @@ impl Http {
             privilege::authorize(&query.statements, &database, user.as_ref(), &data)
                 .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
         }
+        self.authorize_changes(head, &parameters, &query.statements)?;
         let asked = Asked {
             database,
             retention_policy: parameters.get("rp").to_owned(),
@@ -134,6 +136,7 @@ impl Http {
             format: head.format(),
             epoch: Epoch::from_parameter(parameters.get("epoch")),
             chunk_size,
+            is_for_spreadsheet: parameters.is_true("spreadsheet"),
             row_max: if chunk_size.is_some() { 0 } else { self.config.http.max_row_limit as usize },
         }
     }

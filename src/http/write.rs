@@ -98,14 +98,18 @@ impl Http {
         let _active = Active::new(&counters.write_requests_active_now);
         let started_ns = self.cores.runtime().monotonic_ns();
 
+        self.authorize_console_change(head)?;
         let consistency = self.authorized_target(head, &target, user).await?;
         let is_long = content_length(&head.parts.headers).is_none_or(|bytes| bytes >= EARLY_BYTES_MIN);
         if is_long
             && Encoding::of(&head.parts.headers) == Encoding::Identity
             && !self.config.http.write_tracing
-            && let Some(early) = self.writer.begin(self.request(&target, consistency))
+            && !self.wants_whole_bodies(target.database)
+            && let Some(early) = self.writer.begin(self.request(&target, consistency, head))
         {
             let written = self.write_early(head, body, early).await?;
+            self.note_rejects(head, &self.request(&target, consistency, head), None, &written);
+            let written = self.count(written);
             counters::add(&counters.write_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
             return written.map(|()| reply::no_content());
         }
@@ -115,7 +119,10 @@ impl Http {
             tracing::info!(database = target.database, bytes = body.len(), body = %text, "write body received");
         }
         counters::add(&counters.write_request_bytes, body.len() as u64);
-        let written = self.count(self.writer.write_lines(&self.request(&target, consistency), &body).await);
+        let request = self.request(&target, consistency, head);
+        let written = self.writer.write_lines(&request, &body).await;
+        self.note_rejects(head, &request, Some(&*body), &written);
+        let written = self.count(written);
         counters::add(&counters.write_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
         written.map(|()| reply::no_content())
     }
@@ -144,14 +151,20 @@ impl Http {
         Ok(Consistency::from_token(token).ok_or(WriteError::InvalidConsistency)?)
     }
 
-    pub(super) fn request<'t>(&self, target: &Target<'t>, consistency: Consistency) -> WriteRequest<'t> {
+    pub(super) fn request<'t>(
+        &self,
+        target: &Target<'t>,
+        consistency: Consistency,
+        head: &Head,
+    ) -> WriteRequest<'t> {
         WriteRequest {
             database: target.database,
             retention_policy: target.retention_policy,
             precision: target.precision,
             consistency,
             now: self.cores.runtime().wall_ns(),
-            unsigned: false,
+            // Numbers that end in `u`: official builds of InfluxDB refuse them, and exports have them.
+            unsigned: head.parameters.is_true("unsigned"),
             validate_keys: self.config.data.validate_keys,
         }
     }
@@ -162,7 +175,7 @@ impl Http {
         head: &Head,
         body: RequestBody,
         mut early: Early<'_, '_, Owners>,
-    ) -> Result<Result<(), ApiError>, ApiError> {
+    ) -> Result<Result<Written, WriteError>, ApiError> {
         let (limit, reservation) = self.reserve(head).await?;
         let mut pieces = body.pieces(limit, reservation);
         while let Some(piece) =
@@ -171,7 +184,7 @@ impl Http {
             early.push(&piece).await;
         }
         counters::add(&self.cores.counters().write_request_bytes, pieces.bytes());
-        Ok(self.count(early.finish().await))
+        Ok(early.finish().await)
     }
 
     pub(super) fn count(&self, written: Result<Written, WriteError>) -> Result<(), ApiError> {

@@ -128,6 +128,7 @@ impl Display for Statement {
             }
             Self::DropMeasurement { name } => write!(f, "DROP MEASUREMENT {}", quote_ident(name)),
             Self::DropShard { id } => write!(f, "DROP SHARD {id}"),
+            Self::DropServer { id } => write!(f, "DROP SERVER {id}"),
             Self::CreateDatabase(create) => write!(f, "{create}"),
             Self::DropDatabase { name } => write!(f, "DROP DATABASE {}", quote_ident(name)),
             Self::CreateRetentionPolicy(create) => write!(f, "{create}"),
@@ -231,6 +232,10 @@ impl Display for Statement {
                 write!(f, "SHOW DIAGNOSTICS FOR {}", quote_string(module))
             }
             Self::ShowQueries => f.write_str("SHOW QUERIES"),
+            Self::ShowRejects { database } => {
+                f.write_str("SHOW REJECTS")?;
+                on(f, database)
+            }
             Self::KillQuery { id, host } => {
                 write!(f, "KILL QUERY {id}")?;
                 on(f, host)

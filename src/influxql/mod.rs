@@ -8,6 +8,7 @@ pub mod ast;
 pub mod display;
 pub mod duration;
 mod error;
+mod literals;
 mod parameter;
 mod parser;
 mod redact;
@@ -21,7 +22,8 @@ mod tests;
 
 pub use ast::*;
 pub use display::{quote_ident, quote_string};
-pub use error::ParseError;
+pub use error::{ParseError, shortened};
+pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
 pub use parser::{parse_expr, parse_query, parse_statement};
 pub use redact::redact_passwords;

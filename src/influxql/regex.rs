@@ -9,10 +9,33 @@
 //!
 //! A pattern that cannot be read gives Go's error text for the usual mistakes.
 
+use std::collections::HashSet;
+
 use super::ast::Regex;
 
-/// Most bytes a compiled pattern may take. Go's limit on repetitions keeps honest patterns far below.
-pub const REGEX_BYTES_MAX: usize = 1 << 20;
+/// Most bytes a short compiled pattern may take. Go's limit on repetitions keeps honest patterns far below.
+const REGEX_BYTES_MAX: usize = 1 << 20;
+/// A long one has more in it: so many bytes for each of its own, and this many in all.
+const REGEX_BYTES_PER_BYTE: usize = 250;
+const LONG_REGEX_BYTES_MAX: usize = 10 << 20;
+
+/// A regular expression ready to be asked.
+#[derive(Debug)]
+pub enum Pattern {
+    /// One that names whole texts alone.
+    Texts(HashSet<Vec<u8>>),
+    Regex(regex::bytes::Regex),
+}
+
+impl Pattern {
+    /// Unanchored search over bytes.
+    pub fn is_match(&self, text: &[u8]) -> bool {
+        match self {
+            Self::Texts(texts) => texts.contains(text),
+            Self::Regex(regex) => regex.is_match(text),
+        }
+    }
+}
 
 impl Regex {
     /// The pattern in our engine's syntax; this, not `pattern`, is what compiles and travels in scan requests.
@@ -20,18 +43,50 @@ impl Regex {
         translate(&self.pattern)
     }
 
-    /// Unanchored search over bytes.
-    pub fn compile(&self) -> Result<regex::bytes::Regex, String> {
+    pub fn compile(&self) -> Result<Pattern, String> {
         compile(&self.pattern)
+    }
+
+    /// The texts it stands for, where it is a list of whole ones: `^(a|b\.c)$`. So dashboards write the values chosen of a
+    /// variable, which may be thousands.
+    pub fn texts(&self) -> Option<Vec<String>> {
+        texts(&self.pattern)
     }
 }
 
 /// Compiles a pattern of InfluxQL. The error is worded as Go does.
-pub fn compile(pattern: &str) -> Result<regex::bytes::Regex, String> {
+pub fn compile(pattern: &str) -> Result<Pattern, String> {
+    if let Some(texts) = texts(pattern) {
+        return Ok(Pattern::Texts(texts.into_iter().map(String::into_bytes).collect()));
+    }
+    let bytes_max = (REGEX_BYTES_PER_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, LONG_REGEX_BYTES_MAX);
     regex::bytes::RegexBuilder::new(&translate(pattern))
-        .size_limit(REGEX_BYTES_MAX)
+        .size_limit(bytes_max)
         .build()
+        .map(Pattern::Regex)
         .map_err(|error| format!("error parsing regexp: {}", explain(pattern, &error)))
+}
+
+fn texts(pattern: &str) -> Option<Vec<String>> {
+    let inner = pattern.strip_prefix('^')?.strip_suffix('$')?;
+    let group =
+        inner.strip_prefix("(?:").or_else(|| inner.strip_prefix('(')).map(|group| group.strip_suffix(')'));
+    let (list, is_group) = match group {
+        None => (inner, false),
+        Some(group) => (group?, true),
+    };
+    let (mut texts, mut text) = (Vec::new(), String::new());
+    let mut chars = list.chars();
+    while let Some(char) = chars.next() {
+        match char {
+            '|' if is_group => texts.push(std::mem::take(&mut text)),
+            '\\' => text.push(chars.next().filter(char::is_ascii_punctuation)?),
+            '.' | '+' | '*' | '?' | '(' | ')' | '[' | ']' | '{' | '}' | '^' | '$' | '|' => return None,
+            char => text.push(char),
+        }
+    }
+    texts.push(text);
+    Some(texts)
 }
 
 fn translate(pattern: &str) -> String {
@@ -182,6 +237,39 @@ mod tests {
         for (pattern, text, want) in cases {
             let regex = compile(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
             assert_eq!(regex.is_match(text.as_bytes()), want, "{pattern} on {text}");
+        }
+    }
+
+    #[test]
+    fn a_list_of_whole_texts_is_known_as_such_and_nothing_else_is() {
+        let cases: [(&str, Option<&[&str]>); 14] = [
+            ("^(a|b\\.c|d\\/e)$", Some(&["a", "b.c", "d/e"])),
+            ("^(?:a|)$", Some(&["a", ""])),
+            ("^a b$", Some(&["a b"])),
+            ("^$", Some(&[""])),
+            ("^a|b$", None),
+            ("^(a|b)", None),
+            ("(a|b)$", None),
+            ("^(a|b)(c|d)$", None),
+            ("^(a|b)|(c|d)$", None),
+            ("^(?i)(a|b)$", None),
+            ("^(a|b.)$", None),
+            ("^a\\d$", None),
+            ("^(a|b\\$)$", Some(&["a", "b$"])),
+            ("^a\\$", None),
+        ];
+        for (pattern, want) in cases {
+            let want = want.map(|texts| texts.iter().map(|text| text.to_string()).collect());
+            assert_eq!(texts(pattern), want, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn thousands_of_names_are_a_pattern_like_any_other() {
+        let names: Vec<String> = (0..1_000).map(|at| format!("server-{at}.example.org")).collect();
+        for pattern in [format!("^({})$", names.join("|").replace('.', "\\.")), names.join("|")] {
+            let regex = compile(&pattern).unwrap_or_else(|error| panic!("{error}"));
+            assert!(regex.is_match(b"server-999.example.org") && !regex.is_match(b"server-1000"));
         }
     }
 

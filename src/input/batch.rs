@@ -2,15 +2,18 @@
 //!
 //! A batch is written when it is full (`batch-size`) or when `batch-timeout` has passed since its first point, by a task of
 //! its own. At most `batch-pending` batches wait for that; beyond, whoever adds waits, which holds a TCP sender back.
-//! Nobody hears of what goes wrong, so it is counted.
+//! Nobody hears of what goes wrong, so it is counted; what is refused is kept with its sender ([`crate::write::rejects`]).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_net::socket::Peer;
+
 use crate::line_protocol::{Points, Precision};
 use crate::runtime::{Priority, Runtime};
-use crate::write::{Backend, Consistency, WriteError, WriteRequest, Writer};
+use crate::write::refused::RefusedLine;
+use crate::write::{Backend, Consistency, Rejects, Senders, WriteError, WriteRequest, Writer};
 
 /// Bytes after which a batch is written, however few points it has.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -56,11 +59,19 @@ pub struct BatchCounters {
     pub points: Cell<u64>,
 }
 
+/// Points, and who sent them.
+#[derive(Default)]
+struct Batch {
+    points: Points,
+    senders: Senders,
+}
+
 /// One listener's batches on one core.
 pub struct Batches {
     pub settings: Settings,
-    gathered: RefCell<Points>,
-    full: flume::Sender<Points>,
+    gathered: RefCell<Batch>,
+    full: flume::Sender<Batch>,
+    rejects: Rejects,
     pub counters: Rc<BatchCounters>,
 }
 
@@ -75,15 +86,15 @@ impl Batches {
         writer: Rc<Writer<B>>,
         runtime: &Runtime,
     ) -> Rc<Self> {
-        let (full, waiting) = flume::bounded::<Points>(settings.batch_pending.max(1));
+        let (full, waiting) = flume::bounded::<Batch>(settings.batch_pending.max(1));
         let counters = Rc::<BatchCounters>::default();
-        let batches =
-            Rc::new(Self { settings, gathered: RefCell::default(), full, counters: Rc::clone(&counters) });
+        let (gathered, rejects) = (RefCell::default(), writer.rejects.clone());
+        let batches = Rc::new(Self { settings, gathered, full, rejects, counters: Rc::clone(&counters) });
         let (own, weak) = (runtime.clone(), Rc::downgrade(&batches));
         let settings = batches.settings.clone();
         runtime.spawn(Priority::Ingest, async move {
             while let Ok(batch) = waiting.recv_async().await {
-                write(&settings, &writer, &own, &counters, &batch).await;
+                write(&settings, &writer, &own, &counters, batch).await;
             }
         });
         let (own, timeout) = (runtime.clone(), batches.settings.batch_timeout);
@@ -97,22 +108,29 @@ impl Batches {
         batches
     }
 
-    /// Has points added, with times in ns; waits while too many batches do.
-    pub async fn add(&self, put: impl FnOnce(&mut Points)) {
+    /// Has points of a sender added, with times in ns; waits while too many batches do.
+    pub async fn add(&self, from: Peer, put: impl FnOnce(&mut Points)) {
         let is_full = {
-            let mut gathered = self.gathered.borrow_mut();
-            put(&mut gathered);
-            gathered.len() >= self.settings.batch_size || gathered.bytes() >= BATCH_BYTES_MAX
+            let Batch { points, senders } = &mut *self.gathered.borrow_mut();
+            senders.note(points.len(), from);
+            put(points);
+            points.len() >= self.settings.batch_size || points.bytes() >= BATCH_BYTES_MAX
         };
         if is_full {
             self.hand_over().await;
         }
     }
 
+    /// Has texts kept that are no points, as they were sent: their times count seconds. `now` in ns.
+    pub fn refuse(&self, from: Peer, now: i64, texts: Vec<RefusedLine>) {
+        let request = WriteRequest { precision: Precision::Second, ..self.settings.request(now) };
+        self.rejects.note_texts(&request, texts, || Senders::one("", from));
+    }
+
     /// Has what there is written.
     pub async fn hand_over(&self) {
         let gathered = self.gathered.take();
-        if !gathered.is_empty() {
+        if !gathered.points.is_empty() {
             let _ = self.full.send_async(gathered).await;
         }
     }
@@ -123,37 +141,36 @@ async fn write<B: Backend>(
     writer: &Writer<B>,
     runtime: &Runtime,
     counters: &BatchCounters,
-    batch: &Points,
+    batch: Batch,
 ) {
-    let request = settings.request(runtime.wall_ns());
+    let Batch { points, senders } = batch;
+    let (request, count) = (settings.request(runtime.wall_ns()), points.len() as u64);
     let database = &settings.database;
     let mut tries = 0;
-    let error = loop {
+    let written = loop {
         tries += 1;
-        match writer.write_points(&request, batch).await {
+        match writer.write_points(&request, &points).await {
             Err(WriteError::Busy(_)) if tries < BUSY_TRIES_MAX => runtime.sleep(BUSY_WAIT).await,
-            Ok(written) => {
-                add(&counters.batches, 1);
-                add(&counters.points, written.points);
-                return;
-            }
-            // Too few owners have it by now; the others get it.
-            Err(WriteError::Unreached(_)) => {
-                add(&counters.batches, 1);
-                add(&counters.points, batch.len() as u64);
-                return;
-            }
-            Err(WriteError::Partial { reason, dropped, written }) => {
-                add(&counters.batches, 1);
-                add(&counters.points, written);
-                tracing::info!(reason, dropped, database, "points of a listener are not stored");
-                return;
-            }
-            Err(error) => break error,
+            written => break written,
         }
     };
-    add(&counters.batches_failed, 1);
-    tracing::warn!(%error, points = batch.len(), database, "a batch of a listener is lost");
+    writer.rejects.note_points(&request, &written, points, || senders);
+    let stored = match written {
+        Ok(written) => written.points,
+        // Too few owners have it by now; the others get it.
+        Err(WriteError::Unreached(_)) => count,
+        Err(WriteError::Partial { reason, dropped, written }) => {
+            tracing::info!(reason, dropped, database, "points of a listener are not stored");
+            written
+        }
+        Err(error) => {
+            add(&counters.batches_failed, 1);
+            tracing::warn!(%error, points = count, database, "a batch of a listener is lost");
+            return;
+        }
+    };
+    add(&counters.batches, 1);
+    add(&counters.points, stored);
 }
 
 /// The points that were added, as lines.

@@ -18,6 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::model::{TIME_MAX, Value};
+use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
 
 use self::auth_file::AuthFile;
@@ -108,8 +109,8 @@ impl CollectdInput {
             loop {
                 match source.receive_many(&mut datagrams).await {
                     Ok(_) => {
-                        for datagram in datagrams.iter() {
-                            self.take(datagram).await;
+                        for (from, datagram) in datagrams.iter() {
+                            self.take(from, datagram).await;
                             // The largest take most of a millisecond.
                             futures_lite::future::yield_now().await;
                         }
@@ -126,7 +127,7 @@ impl CollectdInput {
         self.batches.hand_over().await;
     }
 
-    async fn take(&self, datagram: &[u8]) {
+    async fn take(&self, from: Peer, datagram: &[u8]) {
         add(&self.counters.bytes, datagram.len() as u64);
         if let Some(users) = self.auth_file.changed(&self.runtime).await {
             self.settings.borrow_mut().protection.users = users;
@@ -142,7 +143,7 @@ impl CollectdInput {
             self.tell_of_unnamed(kind);
         }
         for reading in &reader.readings {
-            self.batches.add(|points| reading.put(points)).await;
+            self.batches.add(from, |points| reading.put(points)).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! `[[graphite]]`: `path value [timestamp]` lines over TCP, or in datagrams over UDP.
 //!
 //! A path becomes measurement, field and tags by the templates of the section; the value is a float, the timestamp counts
-//! seconds, with a fraction if need be; -1, or none, is now. Bad lines are counted and logged, the stream goes on.
+//! seconds, with a fraction if need be; -1, or none, is now. Bad lines are counted and kept, the stream goes on.
 
 pub mod template;
 
@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use futures_lite::AsyncReadExt;
 use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value};
-use tidemark_net::socket::BoxStream;
 use tidemark_net::socket::udp::Datagrams;
+use tidemark_net::socket::{BoxStream, Peer, Stream};
 
 use super::batch::{Batches, add};
 use super::udp::Source;
 use crate::line_protocol::{BYTE_ORDER_MARK, Points};
 use crate::runtime::Runtime;
+use crate::write::refused::RefusedLine;
 use template::{Named, Templates};
 
 /// A line longer than this ends its connection: a stream has no other bound.
@@ -71,17 +72,17 @@ impl GraphiteInput {
     }
 
     async fn read(&self, stream: &mut BoxStream) -> io::Result<()> {
-        let mut bytes = Vec::new();
+        let (from, mut bytes) = (stream.peer(), Vec::new());
         let mut chunk = vec![0; READ_BYTES];
         loop {
             let count = stream.read(&mut chunk).await?;
             if count == 0 {
-                self.lines(&bytes).await;
+                self.lines(from, &bytes).await;
                 return Ok(());
             }
             bytes.extend_from_slice(&chunk[..count]);
             let whole = memchr::memrchr(b'\n', &bytes).map_or(0, |end| end + 1);
-            self.lines(&bytes[..whole]).await;
+            self.lines(from, &bytes[..whole]).await;
             bytes.drain(..whole);
             if bytes.len() > LINE_BYTES_MAX {
                 return Err(io::Error::other("a line without end"));
@@ -96,8 +97,8 @@ impl GraphiteInput {
             loop {
                 match source.receive_many(&mut datagrams).await {
                     Ok(_) => {
-                        for datagram in datagrams.iter() {
-                            self.lines(datagram).await;
+                        for (from, datagram) in datagrams.iter() {
+                            self.lines(from, datagram).await;
                         }
                     }
                     Err(error) => {
@@ -111,8 +112,9 @@ impl GraphiteInput {
         self.batches.hand_over().await;
     }
 
-    async fn lines(&self, bytes: &[u8]) {
+    async fn lines(&self, from: Peer, bytes: &[u8]) {
         add(&self.counters.bytes, bytes.len() as u64);
+        let mut refused = Vec::new();
         for line in bytes.split(|byte| *byte == b'\n') {
             // Files that were put together have it in the middle, and no path begins with it.
             let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line).trim_ascii();
@@ -122,15 +124,17 @@ impl GraphiteInput {
             add(&self.counters.points, 1);
             match read_line(&self.templates, line, self.runtime.wall_ns()) {
                 Line::Point(named, value, timestamp) => {
-                    self.batches.add(|points| put(points, &named, value, timestamp)).await;
+                    self.batches.add(from, |points| put(points, &named, value, timestamp)).await;
                 }
                 Line::NotFinite => add(&self.counters.points_nan, 1),
                 Line::Bad(error) => {
                     add(&self.counters.points_bad, 1);
                     tracing::debug!(error, "a graphite line is no point");
+                    refused.push(RefusedLine::new(0, line, error));
                 }
             }
         }
+        self.batches.refuse(from, self.runtime.wall_ns(), refused);
     }
 }
 

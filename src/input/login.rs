@@ -23,15 +23,22 @@ const LINE_BYTES_MAX: usize = 4 << 10;
 /// Who has not said who they are by then is not heard.
 const LOGIN_MAX: Duration = Duration::from_secs(10);
 
-/// Reads the first line and checks it; the bytes that came behind it.
-pub async fn login(stream: &mut BoxStream, check: &Check, runtime: &Runtime) -> io::Result<Vec<u8>> {
+/// Reads the first line and checks it; the user, and the bytes that came behind it.
+pub async fn login(
+    stream: &mut BoxStream,
+    check: &Check,
+    runtime: &Runtime,
+) -> io::Result<(String, Vec<u8>)> {
     let said = runtime.timeout(LOGIN_MAX, first_line(stream)).await;
     let (line, rest) = said.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
     let checked = match credentials(&line) {
-        Some((user, password)) => check(user, password).await,
+        Some((user, password)) => check(user.clone(), password).await.map(|()| user),
         None => Err("unable to parse authentication credentials".to_owned()),
     };
-    let Err(error) = checked else { return Ok(rest) };
+    let error = match checked {
+        Ok(user) => return Ok((user, rest)),
+        Err(error) => error,
+    };
     last_word::say(stream, &format!("{error}\n"), runtime).await?;
     Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
 }
@@ -87,7 +94,8 @@ mod tests {
         use crate::runtime::sim::Simulation;
         use tidemark_net::socket::sim::{Faults, pair};
 
-        for (said, want) in [("# auth me:right\nm v=1\n", Ok(b"m v=1\n".to_vec())), ("m v=1\n", Err(()))] {
+        let behind = ("me".to_owned(), b"m v=1\n".to_vec());
+        for (said, want) in [("# auth me:right\nm v=1\n", Ok(behind)), ("m v=1\n", Err(()))] {
             let simulation = Simulation::new(1);
             let (mut client, server) = pair(1, Faults::default());
             let runtime = simulation.runtime();

@@ -1,12 +1,13 @@
 //! `[[opentsdb]]`: `put` lines, as over telnet, and HTTP's `/api/put`, on one port.
 //!
 //! The first bytes of a connection tell which it is. Timestamps are seconds of 10 digits or milliseconds of 13; the value
-//! becomes the float field `value`. Bad lines are counted, and logged if `log-point-errors` says so. Nobody hears what becomes
-//! of a line; [`put`] answers when its points are durable.
+//! becomes the float field `value`. Bad lines are counted and kept, and logged if `log-point-errors` says so. Nobody hears what
+//! becomes of a line; [`put`] answers when its points are durable.
 
 mod put;
 
 use std::cell::Cell;
+use std::fmt;
 use std::io;
 use std::rc::Rc;
 
@@ -15,12 +16,13 @@ use http::{Method, Request, Response, StatusCode};
 use tidemark_engine::model::Value;
 use tidemark_net::http1::{Answer, Connections, RequestBody};
 use tidemark_net::pool::Pool;
-use tidemark_net::socket::BoxStream;
 use tidemark_net::socket::peeked::Peeked;
+use tidemark_net::socket::{BoxStream, Peer, Stream};
 
 use super::batch::{Batches, add};
 use crate::line_protocol::{BYTE_ORDER_MARK, Points};
 use crate::runtime::Runtime;
+use crate::write::refused::RefusedLine;
 use crate::write::{Backend, Writer};
 
 /// A line longer than this ends its connection: a stream has no other bound.
@@ -74,6 +76,16 @@ enum Bad {
     Float,
 }
 
+impl fmt::Display for Bad {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Line => "expected put, metric, timestamp, value and tags",
+            Self::Time => "the timestamp has neither 10 digits nor 13",
+            Self::Float => "the value is no number",
+        })
+    }
+}
+
 impl<B: Backend + 'static> OpenTsdbInput<B> {
     /// Serves one connection to its end.
     pub async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
@@ -83,9 +95,9 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         if is_http(&first) {
             add(&self.counters.http_connections, 1);
             let stream: BoxStream = Box::new(Peeked::new(first, stream));
-            let served = self.connections.serve(stream, |_, request| {
+            let served = self.connections.serve(stream, |peer, request| {
                 let input = Rc::clone(self);
-                async move { input.answer(request).await }
+                async move { input.answer(peer, request).await }
             });
             return served.await.map_err(io::Error::other);
         }
@@ -101,11 +113,11 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
     }
 
     async fn telnet(&self, stream: &mut BoxStream, mut bytes: Vec<u8>) -> io::Result<()> {
-        let mut chunk = vec![0; READ_BYTES];
+        let (from, mut chunk) = (stream.peer(), vec![0; READ_BYTES]);
         loop {
             while let Some(end) = memchr::memchr(b'\n', &bytes) {
                 let line: Vec<u8> = bytes.drain(..=end).collect();
-                if let Some(answer) = self.line(&line).await {
+                if let Some(answer) = self.line(from, &line).await {
                     stream.write_all(answer).await?;
                     stream.flush().await?;
                 }
@@ -116,7 +128,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             }
             let count = stream.read(&mut chunk).await?;
             if count == 0 {
-                self.line(&bytes).await;
+                self.line(from, &bytes).await;
                 return Ok(());
             }
             bytes.extend_from_slice(&chunk[..count]);
@@ -124,7 +136,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
     }
 
     /// One line; what is answered to it.
-    async fn line(&self, line: &[u8]) -> Option<&'static [u8]> {
+    async fn line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
         add(&self.counters.telnet_bytes, line.len() as u64);
         let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
         match words[..] {
@@ -135,7 +147,9 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                 let (put, bad_tags) = read_put(&words);
                 add(&self.counters.telnet_bad_tags, bad_tags);
                 match put {
-                    Ok(put) if put.value.is_finite() => self.batches.add(|points| put.add_to(points)).await,
+                    Ok(put) if put.value.is_finite() => {
+                        self.batches.add(from, |points| put.add_to(points)).await;
+                    }
                     Ok(_) => add(&self.counters.points_invalid, 1),
                     Err(bad) => {
                         let counter = match bad {
@@ -144,6 +158,8 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                             Bad::Float => &self.counters.telnet_bad_floats,
                         };
                         add(counter, 1);
+                        let refused = RefusedLine::new(0, line.trim_ascii(), bad.to_string());
+                        self.batches.refuse(from, self.runtime.wall_ns(), vec![refused]);
                         if self.log_errors {
                             let line = String::from_utf8_lossy(line);
                             tracing::info!(line = %line.trim(), what = ?bad, "an opentsdb line is no point");
@@ -155,9 +171,9 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         }
     }
 
-    async fn answer(self: Rc<Self>, request: Request<RequestBody>) -> Response<Answer> {
+    async fn answer(self: Rc<Self>, peer: Peer, request: Request<RequestBody>) -> Response<Answer> {
         match (request.method(), request.uri().path()) {
-            (&Method::POST, "/api/put") => self.put(request).await,
+            (&Method::POST, "/api/put") => self.put(peer, request).await,
             (_, "/api/put") => reply(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
             (_, "/api/metadata/put") => reply(StatusCode::NO_CONTENT, ""),
             _ => reply(StatusCode::NOT_FOUND, "404 page not found\n"),

@@ -7,6 +7,7 @@
 //!   lines of the connection since the last one.
 //! * A node without room makes the stream wait. What waiting cannot mend (no database, a failed disk) is answered by
 //!   its error, and ends the connection; lines since the last `ok` may not be there.
+//! * What is refused is kept, too, for whoever looks after the server: see [`crate::write::rejects`].
 //! * Where HTTP clients have to say who they are, senders have to as well: see [`login`].
 
 use std::io;
@@ -14,12 +15,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
-use tidemark_net::socket::BoxStream;
+use tidemark_net::socket::{BoxStream, Stream};
 
 use super::{last_word, login};
 use crate::line_protocol::{Precision, complete_line};
 use crate::runtime::Runtime;
-use crate::write::{Backend, Consistency, WriteError, WriteRequest, Writer};
+use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
 /// A line longer than this ends its connection: a stream has no other bound.
 const LINE_BYTES_MAX: usize = 1 << 20;
@@ -67,6 +68,8 @@ pub struct Served {
 /// Bytes that came and are not written yet.
 #[derive(Default)]
 struct Incoming {
+    /// Who sends them; empty where nobody has to say so.
+    user: String,
     bytes: Vec<u8>,
     /// Up to here whole lines stand, none of them empty.
     whole: usize,
@@ -133,7 +136,7 @@ impl<B: Backend> TcpInput<B> {
         let mut served = Served::default();
         let mut incoming = Incoming::default();
         if let Some(check) = &self.login {
-            incoming.bytes = login::login(&mut stream, check, &self.runtime).await?;
+            (incoming.user, incoming.bytes) = login::login(&mut stream, check, &self.runtime).await?;
         }
         let mut since_ok = 0;
         let mut chunk = vec![0; READ_BYTES];
@@ -209,12 +212,15 @@ impl<B: Backend> TcpInput<B> {
             unsigned: self.settings.unsigned,
             validate_keys: self.settings.validate_keys,
         };
+        let lines = &incoming.bytes[..incoming.whole];
         let written = loop {
-            match self.writer.write_lines(&request, &incoming.bytes[..incoming.whole]).await {
+            match self.writer.write_lines(&request, lines).await {
                 Err(WriteError::Busy(_)) => self.runtime.sleep(BUSY_WAIT).await,
                 written => break written,
             }
         };
+        let senders = || Senders::one(&incoming.user, stream.peer());
+        self.writer.rejects.note_lines(&request, &written, lines, senders);
         served.lines += incoming.lines as u64;
         served.batches += 1;
         *since_ok += incoming.lines as u64;

@@ -1,9 +1,9 @@
 //! `[[udp]]`: line protocol in datagrams.
 //!
 //! Nobody hears of what goes wrong here, so it is counted: datagrams the kernel dropped, lines that are no points,
-//! points that found no room. A wake-up takes all datagrams queued; their lines are gathered to `batch-size`, or for
-//! `batch-timeout`, and written by a second task, so that the socket is emptied meanwhile. At most `batch-pending`
-//! batches wait for it; what comes beyond is dropped.
+//! points that found no room. Refused lines are kept with their senders ([`crate::write::rejects`]). A wake-up takes all
+//! datagrams queued; their lines are gathered to `batch-size`, or for `batch-timeout`, and written by a second task, so that
+//! the socket is emptied meanwhile. At most `batch-pending` batches wait for it; what comes beyond is dropped.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -12,12 +12,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::pace::Pace;
+use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
 
 use crate::line_protocol::encoding::utf16;
 use crate::line_protocol::{BYTE_ORDER_MARK, Precision, complete_line};
 use crate::runtime::{Priority, Runtime};
-use crate::write::{Backend, Consistency, WriteError, WriteRequest, Writer};
+use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
 /// Bytes after which a batch is written, however few lines it has.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -83,12 +84,13 @@ fn add(counter: &Cell<u64>, amount: u64) {
 struct Gathered {
     bytes: Vec<u8>,
     lines: usize,
+    senders: Senders,
 }
 
 impl Gathered {
     /// Adds the lines of a datagram; `false`, and nothing added, when its last line has no end (an open quote), which
     /// would swallow the next datagram, or when it is no UTF-8, which its first bytes tell.
-    fn add(&mut self, datagram: &[u8]) -> bool {
+    fn add(&mut self, from: Peer, datagram: &[u8]) -> bool {
         if utf16(datagram).is_some() {
             return false;
         }
@@ -111,6 +113,7 @@ impl Gathered {
             lines += 1;
         }
         self.lines += lines;
+        self.senders.note(start, from);
         true
     }
 }
@@ -170,8 +173,8 @@ impl<B: Backend + 'static> UdpInput<B> {
                         u64::from(datagrams.dropped().wrapping_sub(kernel_drops)),
                     );
                     kernel_drops = datagrams.dropped();
-                    for datagram in datagrams.iter() {
-                        self.take(datagram, &mut gathered, batches);
+                    for (from, datagram) in datagrams.iter() {
+                        self.take(from, datagram, &mut gathered, batches);
                         pace.spent(datagram.len() as u64 * SCANNED_BYTE_NS).await;
                     }
                 }
@@ -179,12 +182,13 @@ impl<B: Backend + 'static> UdpInput<B> {
         }
     }
 
-    fn take(&self, datagram: &[u8], gathered: &mut Gathered, batches: &flume::Sender<Gathered>) {
+    fn take(&self, from: Peer, datagram: &[u8], gathered: &mut Gathered, batches: &flume::Sender<Gathered>) {
         add(&self.counters.datagrams, 1);
         add(&self.counters.bytes, datagram.len() as u64);
-        if !gathered.add(datagram) {
+        if !gathered.add(from, datagram) {
             // On its own it harms nobody; its whole lines are stored, the last is a bad one.
-            let mut alone = Gathered { bytes: datagram.to_vec(), lines: 1 };
+            let senders = Senders::one("", from);
+            let mut alone = Gathered { bytes: datagram.to_vec(), lines: 1, senders };
             self.hand_over(&mut alone, batches);
         }
         if gathered.lines >= self.settings.batch_size || gathered.bytes.len() >= BATCH_BYTES_MAX {
@@ -213,7 +217,9 @@ impl<B: Backend + 'static> UdpInput<B> {
         };
         for _ in 0..BUSY_TRIES_MAX {
             let lines = batch.lines as u64;
-            match self.writer.write_lines(&request, &batch.bytes).await {
+            let written = self.writer.write_lines(&request, &batch.bytes).await;
+            self.writer.rejects.note_lines(&request, &written, &batch.bytes, || batch.senders.clone());
+            match written {
                 Ok(written) => add(&self.counters.points_written, written.points),
                 Err(WriteError::Busy(_)) => {
                     self.runtime.sleep(BUSY_WAIT).await;
@@ -242,11 +248,12 @@ mod tests {
     #[test]
     fn datagrams_are_joined_as_lines_and_open_quotes_stay_alone() {
         let mut gathered = Gathered::default();
-        assert!(gathered.add(b"m v=1"));
-        assert!(gathered.add(b"m v=2\nm v=3\n"));
-        assert!(!gathered.add(b"m v=4\nm s=\"open"));
-        assert!(gathered.add(b"\xef\xbb\xbfm s=\"a\nb\""));
-        assert!(!gathered.add(b"\xff\xfem\0 \0v\0=\x001\0"));
+        let mut add = |datagram: &[u8]| gathered.add(Peer::Unix, datagram);
+        assert!(add(b"m v=1"));
+        assert!(add(b"m v=2\nm v=3\n"));
+        assert!(!add(b"m v=4\nm s=\"open"));
+        assert!(add(b"\xef\xbb\xbfm s=\"a\nb\""));
+        assert!(!add(b"\xff\xfem\0 \0v\0=\x001\0"));
         assert_eq!(gathered.lines, 4);
         assert_eq!(gathered.bytes, b"m v=1\nm v=2\nm v=3\nm s=\"a\nb\"\n");
     }

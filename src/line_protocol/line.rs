@@ -136,7 +136,7 @@ fn key_too_long(bytes: usize) -> Reason {
 }
 
 /// Measurement and tags; where the blank after them stands.
-fn read_key(line: &[u8], out: &mut Line) -> Result<usize, Reason> {
+pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, Reason> {
     out.tags.clear();
     out.tags_are_sorted = true;
     if line.is_empty() || line[0] == b',' {

@@ -27,6 +27,7 @@ mod parse;
 mod passing;
 pub mod points;
 mod recurrence;
+mod sent_key;
 mod structure;
 mod tables;
 
@@ -39,6 +40,7 @@ pub use encoding::BYTE_ORDER_MARK;
 pub use line::{LineEnd, ends_surely};
 pub use parse::{Parser, Scratch, Step};
 pub use points::Points;
+pub use sent_key::KeyReader;
 pub use tables::Shape;
 
 use tidemark_engine::model::{TIME_MAX, TIME_MIN};
@@ -74,6 +76,18 @@ impl Precision {
             "h" => Self::Hour,
             _ => return None,
         })
+    }
+
+    /// What [`from_token`](Self::from_token) reads.
+    pub fn token(self) -> &'static str {
+        match self {
+            Self::Nanosecond => "ns",
+            Self::Microsecond => "u",
+            Self::Millisecond => "ms",
+            Self::Second => "s",
+            Self::Minute => "m",
+            Self::Hour => "h",
+        }
     }
 
     /// Nanoseconds of one unit.

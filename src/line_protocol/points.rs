@@ -8,6 +8,7 @@ use std::borrow::Cow;
 
 use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value, batch, series_key};
 
+use super::format::{put_point, put_row};
 use super::line::is_printable;
 use super::number::TIME_OUT_OF_RANGE;
 use super::tables::{Shape, Tables, extend_signature, start_signature};
@@ -17,6 +18,9 @@ use super::{Flow, KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Refusal, Sink, Step};
 const ROW_BYTES: usize = size_of::<Row>();
 const SERIES_BYTES: usize = 64;
 
+/// Bytes of the lines that are kept of refused points; of more of them only the reason is known.
+const REFUSED_BYTES_MAX: usize = 1 << 20;
+
 /// Points for one database and retention policy. One per batch or request.
 #[derive(Debug, Default)]
 pub struct Points {
@@ -24,8 +28,10 @@ pub struct Points {
     rows: Vec<Row>,
     /// Of all rows, encoded as in a batch.
     values: Vec<u8>,
-    /// Why points may not be stored.
-    refusals: Vec<String>,
+    /// Why points may not be stored; with the key, if it is the series that may not.
+    refusals: Vec<(String, Vec<u8>)>,
+    /// Refused points as lines, one behind the other.
+    refused_lines: Vec<u8>,
     validate_keys: bool,
     /// The first name whose end was cut.
     cut: Option<String>,
@@ -43,8 +49,12 @@ enum Row {
         /// Where its values begin, and how many bytes they are.
         values: (u32, u32),
     },
-    /// By position of the reason.
-    Refused(u32),
+    Refused {
+        /// By position.
+        reason: u32,
+        /// Where its line begins, and how many bytes it is.
+        line: (u32, u32),
+    },
 }
 
 /// A series of [`Points`], or why it may not be stored.
@@ -102,7 +112,9 @@ impl Points {
             series_key::escape_tag_into(&mut self.key, value);
         }
         if let Some(reason) = self.refusal(&measurement, &escaped) {
-            return Series(Err(self.refuse(reason)));
+            let mut key = std::mem::take(&mut self.key);
+            key.truncate(KEY_BYTES_MAX);
+            return Series(Err(self.refuse(reason, key)));
         }
         let hash = series_key::hash(&self.key);
         let spelling = self.tables.find(hash, &self.key).unwrap_or_else(|| {
@@ -121,16 +133,16 @@ impl Points {
     ) {
         let number = match series.0 {
             Ok(number) => number,
-            Err(reason) => return self.add_refused(reason),
+            Err(reason) => return self.add_refused(reason, None, timestamp, fields),
         };
         if !(TIME_MIN..=TIME_MAX).contains(&timestamp) {
-            let reason = self.refuse(TIME_OUT_OF_RANGE.to_owned());
-            return self.add_refused(reason);
+            let reason = self.refuse(TIME_OUT_OF_RANGE.to_owned(), Vec::new());
+            return self.add_refused(reason, Some(number), timestamp, fields);
         }
-        let (mut start, mut count, mut has_time) = (self.begin_row(number), 0, false);
+        let (mut start, mut count, mut time) = (self.begin_row(number), 0, None);
         for (name, value) in fields {
             if name == b"time" {
-                has_time = true;
+                time = Some(value);
                 continue;
             }
             if count > 0 && count % ROW_FIELDS_MAX == 0 {
@@ -144,11 +156,11 @@ impl Points {
         }
         if count > 0 {
             self.end_row(number, timestamp, start);
-        } else if has_time {
+        } else if let Some(time) = time {
             let measurement = self.tables.measurement(self.tables.series(number).measurement_id);
             let reason = Refusal::TimeFieldOnly { measurement }.to_string();
-            let reason = self.refuse(reason);
-            self.add_refused(reason);
+            let reason = self.refuse(reason, Vec::new());
+            self.add_refused(reason, Some(number), timestamp, [(&b"time"[..], time)]);
         }
     }
 
@@ -163,9 +175,15 @@ impl Points {
         let measurement_id = self.tables.series(series).measurement_id;
         let Some(shape) = self.tables.find_shape(&self.signature).or_else(|| self.add_shape(measurement_id))
         else {
-            self.values.truncate(start);
-            let reason = self.refuse("duplicate fields".to_owned());
-            return self.add_refused(reason);
+            let shape = Shape::unread(&[], measurement_id, &self.signature);
+            let mut values = &self.values[start..];
+            let fields = shape.field_refs().map_while(|(field_type, name)| {
+                batch::take_value(&mut values, field_type).map(|value| (name, value))
+            });
+            let fields: Vec<_> = fields.collect();
+            let reason = self.refuse("duplicate fields".to_owned(), Vec::new());
+            self.add_refused(reason, Some(series), timestamp, fields);
+            return self.values.truncate(start);
         };
         let length = self.values.len() - start;
         self.bytes += length + ROW_BYTES;
@@ -185,15 +203,46 @@ impl Points {
         Some(self.tables.shape_with(&self.signature, || shape))
     }
 
-    fn refuse(&mut self, reason: String) -> u32 {
-        self.bytes += reason.len() + size_of::<String>();
-        self.refusals.push(reason);
+    fn refuse(&mut self, reason: String, key: Vec<u8>) -> u32 {
+        self.bytes += reason.len() + key.len() + size_of::<(String, Vec<u8>)>();
+        self.refusals.push((reason, key));
         self.refusals.len() as u32 - 1
     }
 
-    fn add_refused(&mut self, reason: u32) {
-        self.bytes += ROW_BYTES;
-        self.rows.push(Row::Refused(reason));
+    /// Adds a point that may not be stored. `series`: its own, if that may be.
+    fn add_refused<'n>(
+        &mut self,
+        reason: u32,
+        series: Option<u32>,
+        timestamp: i64,
+        fields: impl IntoIterator<Item = (&'n [u8], Value)>,
+    ) {
+        let start = self.refused_lines.len();
+        if start < REFUSED_BYTES_MAX {
+            let key = series.map_or(&*self.refusals[reason as usize].1, |series| self.tables.key(series));
+            let fields: Vec<_> = fields.into_iter().collect();
+            let fields = fields.iter().map(|(name, value)| (*name, value));
+            put_point(&mut self.refused_lines, key, fields, timestamp);
+        }
+        let length = self.refused_lines.len() - start;
+        self.bytes += length + ROW_BYTES;
+        self.rows.push(Row::Refused { reason, line: (start as u32, length as u32) });
+    }
+
+    /// The point at a position as a line with its time in ns, also if it is refused.
+    pub fn line(&self, at: usize) -> Vec<u8> {
+        let mut line = Vec::new();
+        match self.rows[at] {
+            Row::Refused { line: (start, length), .. } => {
+                line.extend_from_slice(&self.refused_lines[start as usize..][..length as usize]);
+            }
+            Row::Point { series, shape, timestamp, values: (start, length) } => {
+                let values = &self.values[start as usize..][..length as usize];
+                let fields = self.tables.shape(shape).field_refs();
+                put_row(&mut line, self.tables.key(series), fields, values, timestamp);
+            }
+        }
+        line
     }
 
     /// Why the series in `self.key` may not be stored, in the words lines have for it.
@@ -242,8 +291,8 @@ impl Points {
                 return Step::More;
             }
             match *row {
-                Row::Refused(reason) => {
-                    sink.refuse(*at as u32, &Refusal::Other(&self.refusals[reason as usize]))
+                Row::Refused { reason, .. } => {
+                    sink.refuse(*at as u32, &Refusal::Other(&self.refusals[reason as usize].0))
                 }
                 Row::Point { series, shape, timestamp, values: (start, length) } => {
                     let point = Point {
@@ -360,6 +409,24 @@ mod tests {
                 "8: duplicate fields",
             ],
         );
+        let line = |at| String::from_utf8(points.line(at)).expect("text");
+        assert_eq!(line(0), "m,time=noon value=1 7");
+        assert_eq!(line(1), " value=1 7");
+        assert!(line(4).starts_with("m,a=xxx") && line(4).ends_with("x value=1 7"));
+        assert_eq!(line(5), "m,a=b value=1 7");
+        assert_eq!(line(6), "m value=1 9223372036854775807");
+        assert_eq!((line(7), line(8)), ("m time=1i 1".to_owned(), "m v=1,v=2 1".to_owned()));
+    }
+
+    #[test]
+    fn of_very_many_refused_points_the_first_are_kept_as_lines() {
+        let mut points = Points::default();
+        let series = points.series(b"m", [(&b"t"[..], "x".repeat(10_000).as_bytes())]);
+        for _ in 0..1_000 {
+            points.add(series, i64::MAX, [(&b"v"[..], Value::Integer(1))]);
+        }
+        assert!(points.line(50).len() > 10_000 && points.line(999).is_empty());
+        assert!(points.bytes() < 2 * REFUSED_BYTES_MAX, "{}", points.bytes());
     }
 
     #[test]

@@ -2,11 +2,17 @@
 //!
 //! A command that is refused may have changed a part of the state it was given: the caller tries it on a copy.
 
+pub mod moves;
+pub mod owners;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
+use tidemark_engine::model::{
+    DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange, Version,
+};
 
-use super::command::{Command, DeleteTarget, Outcome, RetentionPolicyChange, RetentionPolicySpec};
+use super::command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
 use super::error::MetaError;
 use super::shard_group;
@@ -57,7 +63,10 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
         }
         Command::DropRetentionPolicy { database, name } => drop_retention_policy(data, database, name),
         Command::CreateShardGroup { database, retention_policy, timestamp, slices, silent } => {
-            create_shard_group(data, database, retention_policy, *timestamp, *slices, silent)
+            create_shard_group(data, database, retention_policy, Place::At(*timestamp), *slices, silent)
+        }
+        Command::CreateShardGroupOver { database, retention_policy, time, slices } => {
+            create_shard_group(data, database, retention_policy, Place::Over(*time), *slices, &[])
         }
         Command::MoveRegistrar { group, silent } => {
             if let Some(group) =
@@ -68,6 +77,12 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
             }
             Ok(Outcome::default())
         }
+        Command::RemoveNode { id } => owners::remove_node(data, *id),
+        Command::AddOwners { silent } => Ok(owners::add_owners(data, silent)),
+        Command::NoteCopied { group, shard, node } => Ok(owners::note_copied(data, *group, *shard, *node)),
+        Command::GiveUpCopy { group, shard, node } => Ok(moves::give_up_copy(data, *group, *shard, *node)),
+        Command::MoveShards { moves } => Ok(moves::move_shards(data, moves)),
+        Command::NoteLeft { left } => Ok(moves::note_left(data, left)),
         Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(data, *id, *now)),
         Command::DropShard { id, now } => Ok(drop_shard(data, *id, *now)),
         Command::PruneShardGroups { before } => {
@@ -143,7 +158,15 @@ pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
             }
             Ok(Outcome::default())
         }
-        Command::StartDelete(target) => Ok(start_delete(data, target)),
+        Command::StartDelete { version, asked, target } => Ok(start_delete(data, *version, *asked, target)),
+        Command::NoteDelete { id, done } => {
+            if let Some(delete) = data.pending_deletes.iter_mut().find(|delete| delete.id == *id) {
+                delete.left.retain(|node| !done.contains(node));
+                delete.is_answered = true;
+            }
+            data.pending_deletes.retain(|delete| !delete.left.is_empty());
+            Ok(Outcome::default())
+        }
         Command::FinishDelete { id } => {
             data.pending_deletes.retain(|delete| delete.id != *id);
             Ok(Outcome::default())
@@ -240,7 +263,7 @@ fn drop_database(data: &mut Data, name: &str) -> Outcome {
         return Outcome::default();
     };
     let database = data.databases.remove(at);
-    data.pending_deletes.retain(|delete| delete.database != database.id);
+    data.pending_deletes.retain(|delete| delete.target.database != database.id);
     data.continuous_query_runs.retain(|run| run.database != database.id);
     for user in &mut data.users {
         user.privileges.retain(|(database, _)| database != name);
@@ -343,11 +366,19 @@ fn drop_retention_policy(data: &mut Data, database: &str, name: &str) -> Result<
     Ok(Outcome { id: policy.id.0, dropped_shards: shards_of(&policy) })
 }
 
+/// Where a new group belongs.
+#[derive(Clone, Copy)]
+enum Place {
+    /// Around a timestamp, as long as the policy says.
+    At(i64),
+    Over(TimeRange),
+}
+
 fn create_shard_group(
     data: &mut Data,
     database: &str,
     retention_policy: &str,
-    timestamp: i64,
+    place: Place,
     slices: u32,
     silent: &[NodeId],
 ) -> Result<Outcome, MetaError> {
@@ -357,13 +388,20 @@ fn create_shard_group(
     let group_id = ShardGroupId(data.last_shard_group_id + 1);
     let first_shard = data.last_shard_id + 1;
     let policy = policy_mut(data, database, retention_policy)?;
+    let timestamp = match place {
+        Place::At(timestamp) => timestamp,
+        Place::Over(time) => time.start,
+    };
     if let Some(group) = policy.group_at(timestamp) {
         return Ok(Outcome { id: group.id.0, ..Outcome::default() });
     }
     if nodes.is_empty() {
         return Err(MetaError::NodeNotFound);
     }
-    let (mut start, mut end) = shard_group::bounds(timestamp, policy.shard_group_duration);
+    let (mut start, mut end) = match place {
+        Place::At(timestamp) => shard_group::bounds(timestamp, policy.shard_group_duration),
+        Place::Over(time) => (time.start, time.end.max(time.start + 1)),
+    };
     // The span may have been altered: a new group fills the gap its neighbours leave.
     for group in policy.live_groups() {
         if group.end <= timestamp {
@@ -440,18 +478,21 @@ fn create_user(data: &mut Data, name: &str, hash: &str, admin: bool) -> Result<O
     Ok(Outcome::default())
 }
 
-fn start_delete(data: &mut Data, target: &DeleteTarget) -> Outcome {
+fn start_delete(data: &mut Data, version: Version, asked: NodeId, target: &DeleteTarget) -> Outcome {
     let id = next_id(data);
-    data.pending_deletes.push(PendingDelete {
-        id,
-        database: target.database,
-        retention_policy: target.retention_policy,
-        measurements: target.measurements.clone(),
-        series: target.series.clone(),
-        time: target.time,
-        whole_measurements: target.whole_measurements,
-    });
+    let (target, left) = (target.clone(), holders(data, target));
+    data.pending_deletes.push(PendingDelete { id, version, asked, target, left, is_answered: false });
     Outcome { id, ..Outcome::default() }
+}
+
+/// The nodes that have data a delete may take.
+fn holders(data: &Data, target: &DeleteTarget) -> Vec<NodeId> {
+    let database = data.database_by_id(target.database);
+    let policies = database.into_iter().flat_map(|database| &database.retention_policies);
+    let meant = policies.filter(|policy| target.retention_policy.is_none_or(|wanted| wanted == policy.id));
+    let shards = meant.flat_map(|policy| policy.groups_in(target.time)).flat_map(|group| &group.shards);
+    let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
+    nodes.into_iter().collect()
 }
 
 /// A policy as a specification describes it, without an id.
@@ -571,210 +612,4 @@ fn shards_of(policy: &RetentionPolicyInfo) -> Vec<(ShardGroupId, ShardId)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const HOUR: i64 = 3_600 * 1_000_000_000;
-
-    fn one_node() -> Data {
-        let mut data = Data::default();
-        let node = Command::SetNode {
-            id: NodeId(1),
-            http_address: String::new(),
-            tcp_address: String::new(),
-            is_meta: true,
-            is_data: true,
-            cores: 2,
-        };
-        apply(&mut data, &node).expect("node");
-        data
-    }
-
-    fn create(data: &mut Data, name: &str) -> Result<Outcome, MetaError> {
-        apply(data, &Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true })
-    }
-
-    fn group(data: &mut Data, timestamp: i64) -> u64 {
-        let command = Command::CreateShardGroup {
-            database: "db".to_owned(),
-            retention_policy: String::new(),
-            timestamp,
-            slices: 0,
-            silent: Vec::new(),
-        };
-        apply(data, &command).expect("group").id
-    }
-
-    #[test]
-    fn a_new_database_has_an_automatic_policy_and_creating_it_again_is_no_error() {
-        let mut data = one_node();
-        create(&mut data, "db").expect("created");
-        create(&mut data, "db").expect("again");
-        assert_eq!(data.databases.len(), 1);
-        let policy = data.retention_policy("db", "").expect("default policy");
-        assert_eq!((policy.name.as_str(), policy.duration, policy.replica_n), ("autogen", 0, 1));
-        assert_eq!(policy.shard_group_duration, 7 * 24 * HOUR);
-    }
-
-    #[test]
-    fn a_node_keeps_its_id_as_long_as_it_has_its_token() {
-        let mut data = one_node();
-        let mut join = |id, token, member| {
-            let node = NodeInfo { id: NodeId(id), cores: member as u32, ..data.nodes[0].clone() };
-            let joined = Command::Join { node, token, member, version: "1".to_owned() };
-            (apply(&mut data, &joined).map(|outcome| outcome.id), data.nodes.len(), data.members.len())
-        };
-        assert_eq!(join(1, 100, 4), (Ok(1), 1, 1), "it was there before there were tokens");
-        assert_eq!(join(0, 200, 5), (Ok(2), 2, 2));
-        assert_eq!(join(0, 200, 5), (Ok(2), 2, 2), "asked again, since no answer came");
-        assert_eq!(join(2, 200, 6), (Ok(2), 2, 2), "its meta folder is new");
-        assert_eq!(join(2, 300, 7), (Err(MetaError::NodeNotFound), 2, 2), "somebody else");
-        assert_eq!(join(0, 300, 7), (Ok(3), 3, 3));
-        let members: Vec<u64> = data.members.iter().map(|info| info.member).collect();
-        assert_eq!((members, data.nodes[1].cores), (vec![4, 6, 7], 6));
-    }
-
-    #[test]
-    fn names_that_could_escape_a_folder_are_refused() {
-        let mut data = one_node();
-        for name in ["..", ".", "a/b", "a\\b", "a\u{0}", "tab\t"] {
-            assert_eq!(create(&mut data, name), Err(MetaError::InvalidName), "{name:?}");
-        }
-        assert_eq!(create(&mut data, &"x".repeat(256)), Err(MetaError::NameTooLong));
-        assert_eq!(create(&mut data, ""), Err(MetaError::InvalidName));
-        assert!(data.databases.is_empty());
-    }
-
-    #[test]
-    fn a_shard_group_has_a_slice_per_core_and_is_made_once() {
-        let mut data = one_node();
-        create(&mut data, "db").expect("created");
-        let first = group(&mut data, 0);
-        assert_eq!(group(&mut data, 1), first);
-        let policy = data.retention_policy("db", "autogen").expect("policy");
-        assert_eq!(policy.shard_groups[0].shards.len(), 2);
-        assert_ne!(group(&mut data, 8 * 24 * HOUR), first);
-    }
-
-    #[test]
-    fn a_group_made_after_the_span_changed_does_not_overlap_its_neighbours() {
-        let mut data = one_node();
-        create(&mut data, "db").expect("created");
-        group(&mut data, 0);
-        let change = RetentionPolicyChange {
-            shard_group_duration: Some(30 * 24 * HOUR),
-            ..RetentionPolicyChange::default()
-        };
-        let alter =
-            Command::AlterRetentionPolicy { database: "db".to_owned(), name: "autogen".to_owned(), change };
-        apply(&mut data, &alter).expect("altered");
-        group(&mut data, 10 * 24 * HOUR);
-        group(&mut data, -10 * 24 * HOUR);
-        let policy = data.retention_policy("db", "autogen").expect("policy");
-        assert_eq!(policy.shard_groups.len(), 3);
-        for pair in policy.shard_groups.windows(2) {
-            assert!(pair[0].end <= pair[1].start, "{pair:?}");
-        }
-    }
-
-    #[test]
-    fn policies_follow_the_rules_of_durations() {
-        let mut data = one_node();
-        create(&mut data, "db").expect("created");
-        let make = |data: &mut Data, duration, span| {
-            let spec = RetentionPolicySpec {
-                name: "rp".to_owned(),
-                duration: Some(duration),
-                replica_n: Some(1),
-                shard_group_duration: span,
-            };
-            apply(
-                data,
-                &Command::CreateRetentionPolicy { database: "db".to_owned(), spec, make_default: false },
-            )
-        };
-        assert_eq!(make(&mut data, 60, None), Err(MetaError::RetentionPolicyDurationTooLow));
-        assert_eq!(make(&mut data, 2 * HOUR, Some(3 * HOUR)), Err(MetaError::IncompatibleDurations));
-        make(&mut data, 2 * HOUR, None).expect("created");
-        make(&mut data, 2 * HOUR, None).expect("the same again");
-        assert_eq!(make(&mut data, 3 * HOUR, None), Err(MetaError::RetentionPolicyExists));
-    }
-
-    #[test]
-    fn dropping_a_database_names_the_shards_that_go() {
-        let mut data = one_node();
-        create(&mut data, "db").expect("created");
-        group(&mut data, 0);
-        let outcome = apply(&mut data, &Command::DropDatabase { name: "db".to_owned() }).expect("dropped");
-        assert_eq!(outcome.dropped_shards.len(), 2);
-        assert_eq!(data.live_shards().count(), 0);
-    }
-
-    #[test]
-    fn what_is_known_of_a_continuous_query_ends_with_it() {
-        let mut data = one_node();
-        create(&mut data, "db").expect("created");
-        let database = data.databases[0].id;
-        let run = |name: &str| ContinuousQueryRun {
-            database,
-            name: name.to_owned(),
-            last_run: 60,
-            due_again: Vec::new(),
-            error: String::new(),
-        };
-        let create_query = Command::CreateContinuousQuery {
-            database: "db".to_owned(),
-            name: "cq".to_owned(),
-            query: "CREATE".to_owned(),
-        };
-        apply(&mut data, &create_query).expect("created");
-        let note = Command::NoteContinuousQueryRuns { runs: vec![run("cq"), run("gone")] };
-        apply(&mut data, &note).expect("noted");
-        apply(&mut data, &note).expect("noted again");
-        assert_eq!(data.continuous_query_runs, vec![run("cq")]);
-        let drop = Command::DropContinuousQuery { database: "db".to_owned(), name: "cq".to_owned() };
-        apply(&mut data, &drop).expect("dropped");
-        assert_eq!(data.continuous_query_runs, vec![]);
-    }
-
-    #[test]
-    fn the_decision_about_types_goes_to_an_owner_that_is_heard_of() {
-        let mut data = one_node();
-        for id in 2..=3 {
-            let node = Command::SetNode {
-                id: NodeId(id),
-                http_address: String::new(),
-                tcp_address: String::new(),
-                is_meta: true,
-                is_data: true,
-                cores: 1,
-            };
-            apply(&mut data, &node).expect("node");
-        }
-        create(&mut data, "db").expect("created");
-        let id = ShardGroupId(group(&mut data, 0));
-        let mut moved = |silent: &[u64]| {
-            let silent = silent.iter().copied().map(NodeId).collect();
-            apply(&mut data, &Command::MoveRegistrar { group: id, silent }).expect("moved");
-            data.live_group(id).expect("a group").registrar.0
-        };
-        assert_eq!(moved(&[]), 2, "the second of three");
-        assert_eq!(moved(&[3]), 2);
-        assert_eq!(moved(&[2]), 3);
-        assert_eq!(moved(&[2, 3]), 1);
-        assert_eq!(moved(&[2, 3]), 1, "once is enough");
-    }
-
-    #[test]
-    fn a_dropped_shard_leaves_its_slot_with_a_new_id() {
-        let mut data = one_node();
-        create(&mut data, "db").expect("created");
-        group(&mut data, 0);
-        apply(&mut data, &Command::DropShard { id: ShardId(1), now: 5 }).expect("dropped");
-        let policy = data.retention_policy("db", "").expect("policy");
-        let shards = &policy.shard_groups[0].shards;
-        assert_eq!((shards[0].id, shards[1].id), (ShardId(3), ShardId(2)));
-        assert_eq!(shards[0].epoch, data.index, "whoever writes to the old one must hear of it");
-        assert!(shards[1].epoch < data.index);
-    }
-}
+mod tests;

@@ -4,6 +4,7 @@
 
 mod format_2;
 
+use tidemark_engine::model::NodeId;
 pub use tidemark_engine::model::coded::Malformed;
 use tidemark_engine::model::coded::{self, Coded, take_byte};
 use tidemark_engine::{coded_enum, coded_struct};
@@ -65,15 +66,7 @@ coded_struct!(ContinuousQueryInfo { name, query });
 coded_struct!(ContinuousQueryRun { database, name, last_run, due_again, error });
 coded_struct!(SubscriptionInfo { name, mode, destinations });
 coded_struct!(UserInfo { name, hash, admin, privileges });
-coded_struct!(PendingDelete {
-    id,
-    database,
-    retention_policy,
-    measurements,
-    series,
-    time,
-    whole_measurements
-});
+coded_struct!(PendingDelete { id, version, asked, target, left, is_answered });
 coded_struct!(DeleteTarget { database, retention_policy, measurements, series, time, whole_measurements });
 coded_struct!(RetentionPolicySpec { name, duration, replica_n, shard_group_duration });
 coded_struct!(RetentionPolicyChange { duration, replica_n, shard_group_duration, make_default });
@@ -91,6 +84,7 @@ coded_struct!(Data {
     members
 });
 coded_struct!(MemberInfo { node, token, member, version });
+coded_struct!(ShardMove { group, shard, from, to });
 
 /// Numbers of commands; never reused.
 macro_rules! coded_command {
@@ -102,10 +96,6 @@ macro_rules! coded_command {
                         out.push($number);
                         $($field.put(out);)*
                     })*
-                    Command::StartDelete(target) => {
-                        out.push(20);
-                        target.put(out);
-                    }
                 }
             }
 
@@ -115,8 +105,12 @@ macro_rules! coded_command {
                         $(let $field = Coded::take(bytes)?;)*
                         Command::$variant { $($field),* }
                     })*
-                    20 => Command::StartDelete(Coded::take(bytes)?),
-                    // As releases before the cluster wrote it.
+                    // As releases before the cluster wrote them.
+                    20 => Command::StartDelete {
+                        version: (0, 0),
+                        asked: NodeId(1),
+                        target: Coded::take(bytes)?,
+                    },
                     8 => Command::CreateShardGroup {
                         database: Coded::take(bytes)?,
                         retention_policy: Coded::take(bytes)?,
@@ -156,6 +150,15 @@ coded_command! {
     24 => Join { node, token, member, version },
     25 => CreateShardGroup { database, retention_policy, timestamp, slices, silent },
     26 => MoveRegistrar { group, silent },
+    27 => StartDelete { version, asked, target },
+    28 => NoteDelete { id, done },
+    29 => RemoveNode { id },
+    30 => AddOwners { silent },
+    31 => NoteCopied { group, shard, node },
+    32 => MoveShards { moves },
+    33 => NoteLeft { left },
+    34 => GiveUpCopy { group, shard, node },
+    40 => CreateShardGroupOver { database, retention_policy, time, slices },
 }
 
 #[cfg(test)]
@@ -163,7 +166,7 @@ pub(super) mod tests {
     use super::super::apply::apply;
     use super::*;
     use proptest::prelude::*;
-    use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, TimeRange};
+    use tidemark_engine::model::{DatabaseId, ShardGroupId, TimeRange};
     use tidemark_engine::scan::request::TagFilter;
 
     /// Most kinds of commands, in an order in which all are taken.
@@ -201,6 +204,12 @@ pub(super) mod tests {
                 slices: 0,
                 silent: vec![NodeId(7)],
             },
+            Command::CreateShardGroupOver {
+                database: text("db"),
+                retention_policy: text("rp"),
+                time: TimeRange::new(-20, -10),
+                slices: 1,
+            },
             Command::CreateUser { name: text("u"), hash: text("$argon2id$"), admin: true },
             Command::SetPrivilege { user: text("u"), database: text("db"), privilege: Privilege::Read },
             Command::CreateContinuousQuery { database: text("db"), name: text("cq"), query: text("SELECT") },
@@ -221,14 +230,18 @@ pub(super) mod tests {
                 mode: SubscriptionMode::Any,
                 destinations: vec![text("udp://h:1")],
             },
-            Command::StartDelete(DeleteTarget {
-                database: DatabaseId(2),
-                retention_policy: None,
-                measurements: Some(vec![b"m".to_vec()]),
-                series: Some(filter),
-                time: TimeRange::ALL,
-                whole_measurements: false,
-            }),
+            Command::StartDelete {
+                version: (0, 0),
+                asked: NodeId(1),
+                target: DeleteTarget {
+                    database: DatabaseId(2),
+                    retention_policy: None,
+                    measurements: Some(vec![b"m".to_vec()]),
+                    series: Some(filter),
+                    time: TimeRange::ALL,
+                    whole_measurements: false,
+                },
+            },
             Command::MoveRegistrar { group: ShardGroupId(1), silent: vec![NodeId(300)] },
             Command::DeleteShardGroup { id: ShardGroupId(1), now: 7 },
             Command::Join {

@@ -1,9 +1,8 @@
 //! Every change to the state. Time, random numbers and password hashes are arguments.
 
-use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange};
-use tidemark_engine::scan::request::TagFilter;
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
-use super::data::{ContinuousQueryRun, NodeInfo, Privilege, SubscriptionMode};
+use super::data::{ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, SubscriptionMode};
 
 /// What CREATE may say of a retention policy; what it leaves out gets its default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -24,17 +23,6 @@ pub struct RetentionPolicyChange {
     pub replica_n: Option<u32>,
     pub shard_group_duration: Option<i64>,
     pub make_default: bool,
-}
-
-/// What a delete takes away; see [`super::PendingDelete`].
-#[derive(Debug, Clone, PartialEq)]
-pub struct DeleteTarget {
-    pub database: DatabaseId,
-    pub retention_policy: Option<RetentionPolicyId>,
-    pub measurements: Option<Vec<Vec<u8>>>,
-    pub series: Option<TagFilter>,
-    pub time: TimeRange,
-    pub whole_measurements: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -92,10 +80,47 @@ pub enum Command {
         slices: u32,
         silent: Vec<NodeId>,
     },
+    /// Makes a group for this span, as another server had it; shorter where others begin. One that holds its beginning is
+    /// found instead. `slices`: as above.
+    CreateShardGroupOver {
+        database: String,
+        retention_policy: String,
+        time: TimeRange,
+        slices: u32,
+    },
     /// Has another owner decide the types of a group's fields, if the one that does is among the silent.
     MoveRegistrar {
         group: ShardGroupId,
         silent: Vec<NodeId>,
+    },
+    /// Takes a node out of the cluster, and out of all shards. Refused where it has the only copy.
+    RemoveNode {
+        id: NodeId,
+    },
+    /// Gives shards that have fewer copies than their policy wants new owners, which join: they are to fetch what there is.
+    /// `silent`: nodes that become none.
+    AddOwners {
+        silent: Vec<NodeId>,
+    },
+    /// An owner that joined has all of a shard.
+    NoteCopied {
+        group: ShardGroupId,
+        shard: ShardId,
+        node: NodeId,
+    },
+    /// Takes an owner whose files are damaged out of a shard, if others have everything.
+    GiveUpCopy {
+        group: ShardGroupId,
+        shard: ShardId,
+        node: NodeId,
+    },
+    /// Gives shards to nodes that have fewer: those join, and the former owners leave when they have everything.
+    MoveShards {
+        moves: Vec<ShardMove>,
+    },
+    /// Nobody writes to these owners any more, or asks them: they have left.
+    NoteLeft {
+        left: Vec<(ShardGroupId, ShardId, NodeId)>,
     },
     DeleteShardGroup {
         id: ShardGroupId,
@@ -156,10 +181,30 @@ pub enum Command {
         retention_policy: String,
         name: String,
     },
-    StartDelete(DeleteTarget),
+    /// Lists the nodes that have data it may take. `version` and `asked`: see [`super::PendingDelete`].
+    StartDelete {
+        version: Version,
+        asked: NodeId,
+        target: DeleteTarget,
+    },
+    /// These nodes have carried it out, and the client hears of a success.
+    NoteDelete {
+        id: u64,
+        done: Vec<NodeId>,
+    },
+    /// It is over, whoever has carried it out.
     FinishDelete {
         id: u64,
     },
+}
+
+/// A shard that goes from one node to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardMove {
+    pub group: ShardGroupId,
+    pub shard: ShardId,
+    pub from: NodeId,
+    pub to: NodeId,
 }
 
 /// What a command answers beyond "applied".

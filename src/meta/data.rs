@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange};
+use tidemark_engine::model::{
+    DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange, Version,
+};
 use tidemark_engine::scan::request::TagFilter;
 
 /// All that the cluster agrees on. Cloning is cheap where nothing changes: databases are shared.
@@ -115,7 +117,7 @@ pub enum OwnerState {
     /// Gets every write, counts for no consistency level, answers nothing: it does not have everything yet.
     Joining,
     Serving,
-    /// Gets writes of nodes that do not know yet that it goes.
+    /// Another one takes its place. When that has everything, this one only gets the writes of nodes that do not know yet.
     Leaving,
 }
 
@@ -155,7 +157,7 @@ pub struct SubscriptionInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserInfo {
     pub name: String,
-    /// argon2id, in PHC text form.
+    /// argon2id, in PHC text form; bcrypt of a user of an InfluxDB that moved in.
     pub hash: String,
     pub admin: bool,
     /// (database, privilege), in order of granting; `None` after a REVOKE.
@@ -170,10 +172,24 @@ pub enum Privilege {
     All,
 }
 
-/// A delete all owners must carry out. Idempotent; finished by a command of its own.
+/// A delete that some nodes still have to carry out. Carrying it out twice is no harm.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingDelete {
     pub id: u64,
+    /// Rows of lesser versions go, whenever it is carried out.
+    pub version: Version,
+    /// The node that was asked for it.
+    pub asked: NodeId,
+    pub target: DeleteTarget,
+    /// By id.
+    pub left: Vec<NodeId>,
+    /// Whether the client heard of a success. What is left is then made up for; else it is up to the node that was asked.
+    pub is_answered: bool,
+}
+
+/// What a delete takes away.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DeleteTarget {
     pub database: DatabaseId,
     /// `None`: every retention policy.
     pub retention_policy: Option<RetentionPolicyId>,
@@ -204,6 +220,14 @@ impl Data {
         let live: hashbrown::HashSet<ShardId> = newer.live_shards().map(|(.., shard)| shard.id).collect();
         let gone = self.live_shards().filter(|(.., shard)| !live.contains(&shard.id));
         gone.map(|(group, shard)| (group.id, shard.id)).collect()
+    }
+
+    /// Live shards that a node has a part in, and in a newer state none any more.
+    pub fn shards_left_in(&self, newer: &Self, node: NodeId) -> Vec<(ShardGroupId, ShardId)> {
+        let live: hashbrown::HashMap<ShardId, bool> =
+            newer.live_shards().map(|(_, shard)| (shard.id, shard.is_on(node))).collect();
+        let left = self.shards_of(node).filter(|(_, shard, _)| live.get(&shard.id) == Some(&false));
+        left.map(|(group, shard, _)| (group.id, shard.id)).collect()
     }
 
     pub fn user(&self, name: &str) -> Option<&UserInfo> {
@@ -237,6 +261,11 @@ impl Data {
     pub fn live_group(&self, id: ShardGroupId) -> Option<&Arc<ShardGroupInfo>> {
         let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
         policies.flat_map(|policy| policy.live_groups()).find(|group| group.id == id)
+    }
+
+    /// A delete whose client heard of a success while the node was away, and that it has not made up for yet.
+    pub fn missed_delete(&self, node: NodeId) -> Option<&PendingDelete> {
+        self.pending_deletes.iter().find(|delete| delete.is_answered && delete.left.contains(&node))
     }
 
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
@@ -305,7 +334,22 @@ impl ShardInfo {
 
     /// The nodes that have all of it, and answer questions.
     pub fn serving(&self) -> impl Iterator<Item = NodeId> {
-        self.owners.iter().filter(|owner| owner.state == OwnerState::Serving).map(|owner| owner.node)
+        self.owners.iter().filter(|owner| self.serves(owner)).map(|owner| owner.node)
+    }
+
+    /// Whether an owner has all of it: one that leaves answers until the one that takes its place does.
+    pub fn serves(&self, owner: &ShardOwner) -> bool {
+        let is_awaited = || self.owners.iter().any(|owner| owner.state == OwnerState::Joining);
+        match owner.state {
+            OwnerState::Serving => true,
+            OwnerState::Leaving => is_awaited(),
+            OwnerState::Joining => false,
+        }
+    }
+
+    /// Whether owners join or leave.
+    pub fn moves(&self) -> bool {
+        self.owners.iter().any(|owner| owner.state != OwnerState::Serving)
     }
 
     pub fn is_on(&self, node: NodeId) -> bool {

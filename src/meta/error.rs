@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use tidemark_engine::model::{NodeId, ShardId};
+
 use super::data::NODES_MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +26,12 @@ pub enum MetaError {
     SubscriptionNotFound,
     NodeNotFound,
     TooManyNodes,
+    /// A node cannot go: nobody else has these shards.
+    OnlyCopy {
+        node: NodeId,
+        shards: usize,
+        first: ShardId,
+    },
     /// The store of the deciding node cannot write; the reason.
     Unavailable(String),
 }
@@ -55,6 +63,10 @@ impl fmt::Display for MetaError {
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
             Self::NodeNotFound => f.write_str("node not found"),
             Self::TooManyNodes => write!(f, "a cluster has at most {NODES_MAX} nodes"),
+            Self::OnlyCopy { node, shards, first } => write!(
+                f,
+                "node {node} has the only copy of {shards} shards, {first} among them: see SHOW SHARDS; DROP SHARD gives them up"
+            ),
             Self::Unavailable(reason) => write!(f, "meta store unavailable: {reason}"),
         }
     }

@@ -18,11 +18,11 @@ pub mod shard_group;
 pub mod store;
 pub mod view;
 
-pub use command::{Command, DeleteTarget, Outcome, RetentionPolicyChange, RetentionPolicySpec};
+pub use command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec, ShardMove};
 pub use data::{
-    ContinuousQueryInfo, ContinuousQueryRun, Data, DatabaseInfo, MemberInfo, NodeInfo, OwnerState,
-    PendingDelete, Privilege, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner, SubscriptionInfo,
-    SubscriptionMode, UserInfo,
+    ContinuousQueryInfo, ContinuousQueryRun, Data, DatabaseInfo, DeleteTarget, MemberInfo, NodeInfo,
+    OwnerState, PendingDelete, Privilege, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
+    SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
 

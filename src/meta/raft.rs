@@ -29,7 +29,7 @@ use crate::runtime::{LocalFuture, Priority, Runtime};
 use driver::{Driver, Input};
 
 /// Until a leader is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const ASK_AGAIN: Duration = Duration::from_millis(10);
 
 /// The way to the other members.
 pub trait Link: 'static {
@@ -101,6 +101,8 @@ struct Shared {
     leader: Cell<Leader>,
     /// No other node belongs to the cluster.
     is_alone: Cell<bool>,
+    /// Others may know already what this one has still to apply.
+    is_applying: Cell<bool>,
     refusal: RefCell<Option<Error>>,
     member: u64,
     link: Rc<dyn Link>,
@@ -122,6 +124,7 @@ impl MetaStore {
             data: RefCell::new(Arc::clone(&state.catalogue.data)),
             leader: Cell::new(Leader::Unknown),
             is_alone: Cell::new(false),
+            is_applying: Cell::new(false),
             refusal: RefCell::default(),
             member: state.member,
             link,
@@ -155,6 +158,16 @@ impl MetaStore {
         self.shared.leader.get()
     }
 
+    /// The node that leads. One that is alone does, though it takes the lead only when there is something to decide.
+    pub fn leading_node(&self, this: NodeId) -> Option<NodeId> {
+        match self.leader() {
+            _ if self.is_alone() => Some(this),
+            Leader::This => Some(this),
+            Leader::Other(node) => Some(node),
+            Leader::Unknown => None,
+        }
+    }
+
     /// Whether this node is the whole cluster.
     pub fn is_alone(&self) -> bool {
         self.shared.is_alone.get()
@@ -177,7 +190,11 @@ impl MetaStore {
         let asked = async {
             loop {
                 match self.leader() {
-                    Leader::This => return self.current().index,
+                    Leader::This => {
+                        if let Some(index) = self.decided_index() {
+                            return index;
+                        }
+                    }
                     Leader::Other(node) => {
                         let answer = shared.link.ask(node, Asked::Index, Vec::new()).await;
                         if let Some(Ok(index)) = answer.map(|bytes| coded::whole(&bytes)) {
@@ -190,6 +207,12 @@ impl MetaStore {
             }
         };
         shared.runtime.timeout(time, asked).await
+    }
+
+    /// On the leader: of a state that has all that anybody was told of. `None`: it must be asked again.
+    fn decided_index(&self) -> Option<u64> {
+        let has_all = self.leader() == Leader::This && !self.shared.is_applying.get();
+        has_all.then(|| self.current().index)
     }
 
     /// Answers another member.
@@ -205,8 +228,7 @@ impl MetaStore {
                 let _ = self.inbox.send(Input::Forwarded(body));
                 Vec::new()
             }
-            Asked::Index if self.leader() == Leader::This => coded::bytes_of(&self.current().index),
-            Asked::Index => Vec::new(),
+            Asked::Index => self.decided_index().map_or(Vec::new(), |index| coded::bytes_of(&index)),
         }
     }
 

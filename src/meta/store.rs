@@ -3,6 +3,8 @@
 //! A state replaces all records before it in one step. A journal of a release before the cluster holds commands and states
 //! of one node; it is read as the state of a group of one, and written anew with the first change.
 
+pub mod stopped;
+
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, ReplayReport};
 use tidemark_engine::model::NodeId;

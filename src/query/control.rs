@@ -150,6 +150,12 @@ impl Control {
         if max > 0 && held > max { Err(QueryError::Memory { wanted: held, max }) } else { Ok(()) }
     }
 
+    /// What was read and held is of no use: the query begins once more.
+    pub fn begin_anew(&self) {
+        self.inner.points.set(0);
+        self.inner.held.set(0);
+    }
+
     pub fn points(&self) -> u64 {
         self.inner.points.get()
     }

@@ -4,6 +4,8 @@ use std::fmt;
 
 use tidemark_engine::Error as EngineError;
 
+use crate::influxql::shortened;
+
 pub type Result<T, E = QueryError> = std::result::Result<T, E>;
 
 /// Ends a statement; its `Display` is the text of the statement's `error`.
@@ -33,7 +35,7 @@ pub enum QueryError {
 
 impl QueryError {
     pub fn statement(text: impl Into<String>) -> Self {
-        Self::Statement(text.into())
+        Self::Statement(shortened(text.into()))
     }
 
     /// Whether it names a database, a policy or a user that is not known here.

@@ -4,8 +4,9 @@
 //! exceptions: a subquery grouped more finely than the query around it holds the outer series' rows to bring them to
 //! the order of time, and functions hold the windows they need. Both count against the query's memory.
 //!
-//! All sources are read by [`legs`] (which calls may read apart: [`lanes`]), within [`series_limit`]s, [`merge`]d and their
-//! [`ties`] broken; [`calls`] run over them; series of subqueries are [`gather`]ed.
+//! All sources are read by [`legs`] (which calls may read apart: [`lanes`]), within [`series_limit`]s, or only where a selector
+//! has its points ([`selected`]), [`merge`]d and their [`ties`] broken; [`calls`] run over them; series of subqueries are
+//! [`gather`]ed.
 
 pub mod calls;
 pub mod edges;
@@ -14,6 +15,7 @@ pub mod heap;
 pub mod lanes;
 pub mod legs;
 pub mod merge;
+pub mod selected;
 pub mod series_limit;
 pub mod ties;
 

@@ -70,22 +70,45 @@ fn check_buckets(plan: &Plan, start: i64, end: i64, every: i64, limits: &Limits)
     Ok(())
 }
 
-/// Runs a SELECT without INTO.
+/// Runs a SELECT without INTO. It begins with what was last known of its measurements, and anew if that has changed.
 pub async fn select<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
     context: &Context,
     sink: &mut S,
 ) -> Result<()> {
-    let (plan, time_name) = prepare(source, statement, context).await?;
+    source.trust();
+    if !run(source, statement, context, sink).await? {
+        context.control.begin_anew();
+        run(source, statement, context, sink).await?;
+    }
+    Ok(())
+}
+
+/// `false`: it was planned with what is no longer so, and nobody has seen anything of it.
+async fn run<D: DataSource, S: ResultSink>(
+    source: &D,
+    statement: &SelectStatement,
+    context: &Context,
+    sink: &mut S,
+) -> Result<bool> {
+    let (plan, time_name) = match prepare(source, statement, context).await {
+        Err(_) if !source.is_confirmed().await => return Ok(false),
+        prepared => prepared?,
+    };
     let mut stream = SelectStream::new(&plan, source, context.control.clone(), context.now as u64);
     let columns = header(&plan, &time_name);
-    while let Some(batch) = stream.next().await? {
+    let mut next = stream.next().await;
+    if !source.is_confirmed().await {
+        return Ok(false);
+    }
+    while let Some(batch) = next? {
         let cells = batch.times.len() * columns.len();
         sink.series(piece(&plan, &columns, batch)).await?;
         context.control.spent(ENCODED_CELL_NS * cells as u64).await?;
+        next = stream.next().await;
     }
-    Ok(())
+    Ok(true)
 }
 
 fn header(plan: &Plan, time_name: &str) -> Rc<[Vec<u8>]> {

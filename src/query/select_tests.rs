@@ -498,3 +498,28 @@ fn windows_that_a_limit_leaves_out_are_not_made() {
         assert_eq!(values(&source, query), expected, "{query}");
     }
 }
+
+#[test]
+fn of_a_selector_with_other_columns_only_rows_of_its_points_are_read() {
+    let mut lines = String::new();
+    for (host, peak) in [("a", 40), ("b", 70), ("c", 70)] {
+        for at in 0..100 {
+            let value = if at == peak { 500 } else { at % 10 };
+            lines += &format!("t,host={host} v={value}i,s=\"{host}{at}\" {at}\n");
+        }
+    }
+    let source = source(&lines, "");
+    for (query, expected, read_max) in [
+        ("SELECT last(v), s FROM t GROUP BY host", "[[99,9,\"a99\"", 3),
+        ("SELECT first(s), * FROM t WHERE host = 'b'", "[[0,\"b0\",\"b\",\"b0\",0", 1),
+        ("SELECT max(v), host, s FROM t", "[[40,500,\"a\",\"a40\"", 3),
+        ("SELECT max(v), s FROM t GROUP BY host", "[[40,500,\"a40\"", 3),
+        ("SELECT min(v), s FROM t WHERE v > 3 AND time > 20s", "[[24,4,\"a24\"", 3),
+        ("SELECT max(v), s FROM t WHERE v > 1000", "{\"results\":[{\"statement_id\":0", 0),
+    ] {
+        let found = values(&source, query);
+        assert!(found.starts_with(expected), "{query}: {found}");
+        let (_, read) = pieces(&source, query);
+        assert!(read <= read_max, "{query}: {read} points were read");
+    }
+}

@@ -60,6 +60,13 @@ struct Page {
     offset: u64,
 }
 
+impl Page {
+    /// The rows up to its end; 0 is all.
+    fn rows_read(&self) -> u64 {
+        if self.limit == 0 { 0 } else { self.offset.saturating_add(self.limit) }
+    }
+}
+
 /// Sends those rows of a series that are on the page, in pieces; a series without any is not sent.
 async fn send(
     sink: &mut impl ResultSink,
@@ -71,7 +78,7 @@ async fn send(
     page: Page,
 ) -> Result<()> {
     let (mut rows, mut at) = (rows, 0);
-    let end = if page.limit == 0 { u64::MAX } else { page.offset.saturating_add(page.limit) };
+    let end = if page.limit == 0 { u64::MAX } else { page.rows_read() };
     let mut piece = Vec::new();
     while at < end
         && let Some(row) = rows.next()
@@ -109,6 +116,7 @@ pub async fn series(
 ) -> Result<()> {
     let database = database(statement.database.as_deref(), request.database)?;
     let condition = Condition::new(statement.condition.as_ref(), request)?;
+    let page = Page { limit: statement.limit, offset: statement.offset };
     // In order of names and tags as they are, not of the keys they are escaped in, unless a time range makes it a query
     // of what the shards hold.
     let mut keys: Vec<(Parts, Vec<u8>)> = Vec::new();
@@ -120,7 +128,8 @@ pub async fn series(
             None => source.places(&place.database)?,
         };
         for place in places {
-            let found = catalog::series(source, &place, &names, &condition, request).await?;
+            let found =
+                catalog::series(source, &place, &names, &condition, page.rows_read(), request).await?;
             let by_key = condition.time.is_some();
             keys.reserve(found.len());
             for key in found {
@@ -131,7 +140,6 @@ pub async fn series(
     }
     let keys = sorted(keys, request.pace).await;
     let rows = keys.into_iter().map(|(_, key)| vec![Cell::String(key)]);
-    let page = Page { limit: statement.limit, offset: statement.offset };
     send(sink, request.pace, Cut::Rows, b"", &["key"], rows, page).await
 }
 
@@ -145,13 +153,13 @@ pub async fn field_keys(
     let mut fields: BTreeMap<Vec<u8>, BTreeSet<_>> = BTreeMap::new();
     for (place, names) in Names::by_place(&statement.sources, database, request, source)? {
         for schema in catalog::schema(source, &place, &names, TimeRange::ALL, request).await? {
-            fields.entry(schema.measurement).or_default().extend(schema.fields);
+            // One that has several types has them in the order of their names.
+            let named = schema.fields.into_iter().map(|(field, kind)| (field, kind.name()));
+            fields.entry(schema.measurement).or_default().extend(named);
         }
     }
     for (measurement, fields) in fields {
-        let row = |(name, kind): (Vec<u8>, tidemark_engine::model::FieldType)| {
-            vec![Cell::String(name), Cell::text(kind.name())]
-        };
+        let row = |(name, kind): (Vec<u8>, &'static str)| vec![Cell::String(name), Cell::text(kind)];
         let columns = ["fieldKey", "fieldType"];
         let page = Page { limit: statement.limit, offset: statement.offset };
         let rows = fields.into_iter().map(row);

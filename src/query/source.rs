@@ -30,6 +30,15 @@ pub struct Place {
 pub trait DataSource {
     type Stream: ChunkStream;
 
+    /// From now on [`catalog`](Self::catalog) may answer with what was so a moment ago. Whoever makes use of that asks
+    /// [`is_confirmed`](Self::is_confirmed) before anything follows from it.
+    fn trust(&self) {}
+
+    /// Whether all answers since [`trust`](Self::trust) are true; the next ones will be.
+    async fn is_confirmed(&self) -> bool {
+        true
+    }
+
     /// Resolves names; an empty retention policy is the database's default. Fails with "database not found: x",
     /// "default retention policy not set for: x" or "retention policy not found: x".
     fn place(&self, database: &str, retention_policy: &str) -> Result<Place>;

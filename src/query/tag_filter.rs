@@ -3,7 +3,7 @@
 
 use tidemark_engine::scan::request::TagFilter;
 
-use crate::influxql::ast::{Binary, BinaryOp, Expr};
+use crate::influxql::ast::{Binary, BinaryOp, Expr, Regex};
 
 use super::error::{QueryError, Result};
 
@@ -48,10 +48,32 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
     Ok(match value {
         Expr::String(value) if negated => TagFilter::NotEqual { name, value: value.as_bytes().to_vec() },
         Expr::String(value) => TagFilter::Equal { name, value: value.as_bytes().to_vec() },
-        Expr::Regex(regex) if negated => TagFilter::NotMatches { name, pattern: regex.translated() },
-        Expr::Regex(regex) => TagFilter::Matches { name, pattern: regex.translated() },
+        Expr::Regex(regex) => matching(regex, name, negated),
         _ => TagFilter::Constant(true),
     })
+}
+
+/// The condition that a tag matches a pattern, or does not.
+pub fn matching(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
+    let Some(texts) = regex.texts() else {
+        let pattern = regex.translated();
+        return match negated {
+            false => TagFilter::Matches { name, pattern },
+            true => TagFilter::NotMatches { name, pattern },
+        };
+    };
+    let is = |text: String| match (name.clone(), text.into_bytes()) {
+        (name, value) if negated => TagFilter::NotEqual { name, value },
+        (name, value) => TagFilter::Equal { name, value },
+    };
+    let mut parts: Vec<TagFilter> = texts.into_iter().map(is).collect();
+    match parts.pop() {
+        Some(part) if parts.is_empty() => part,
+        part => {
+            parts.extend(part);
+            if negated { TagFilter::And(parts) } else { TagFilter::Or(parts) }
+        }
+    }
 }
 
 fn refuse_calls(expr: &Expr) -> Result<()> {
@@ -106,6 +128,9 @@ mod tests {
             filter("a !~ /x\\d/"),
             Ok(TagFilter::NotMatches { name: "a".into(), pattern: "x[0-9]".into() })
         );
+        let unequal = |value: &str| TagFilter::NotEqual { name: "a".into(), value: value.into() };
+        assert_eq!(filter("a !~ /^(x|y)$/"), Ok(TagFilter::And(vec![unequal("x"), unequal("y")])));
+        assert_eq!(filter("a =~ /^x$/"), Ok(equal("a", "x")));
         assert_eq!(filter("kind = 'x'"), Ok(TagFilter::Constant(true)));
         assert_eq!(filter("a = 5"), Ok(TagFilter::Constant(true)));
     }

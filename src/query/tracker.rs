@@ -36,7 +36,8 @@ pub enum Standing {
     Usual,
     /// Finds a place that is kept for administrators.
     Administrator,
-    /// Statements that only look at the server, or end a query, are never refused: nobody could see what keeps it busy.
+    /// Statements that only look at the server, or end a query, are never refused: nobody could see what keeps it busy. Nor do
+    /// they take a place.
     Free,
 }
 
@@ -52,12 +53,16 @@ struct Running {
 pub struct Tracked {
     inner: Rc<Inner>,
     id: u64,
+    /// Whether it takes the place of another one.
+    is_counted: bool,
 }
 
 impl Drop for Tracked {
     fn drop(&mut self) {
         self.inner.running.borrow_mut().remove(&self.id);
-        self.inner.counts.add(self.inner.core, -1);
+        if self.is_counted {
+            self.inner.counts.add(self.inner.core, -1);
+        }
     }
 }
 
@@ -111,8 +116,11 @@ impl Tracker {
         let (text, database) = (String::new(), database.to_owned());
         let query = Running { text, database, started_ns: now_ns, control };
         inner.running.borrow_mut().insert(id, query);
-        inner.counts.add(inner.core, 1);
-        Ok(Tracked { inner: Rc::clone(inner), id })
+        let is_counted = standing != Standing::Free;
+        if is_counted {
+            inner.counts.add(inner.core, 1);
+        }
+        Ok(Tracked { inner: Rc::clone(inner), id, is_counted })
     }
 
     pub fn list(&self, now_ns: u64) -> Vec<QueryInfo> {
@@ -123,6 +131,7 @@ impl Tracker {
             database: query.database.clone(),
             duration_ns: now_ns.saturating_sub(query.started_ns),
             is_killed: query.control.is_ended(),
+            memory_bytes: query.control.peak_bytes(),
         };
         running.iter().map(info).collect()
     }
@@ -182,8 +191,11 @@ mod tests {
         assert!(begin(1, Standing::Usual).is_err_and(|error| error.to_string() == refused));
         let administrator = begin(1, Standing::Administrator).unwrap();
         assert!(begin(0, Standing::Administrator).is_err());
-        assert!(begin(0, Standing::Free).is_ok());
+        let looking = [begin(0, Standing::Free).unwrap(), begin(1, Standing::Free).unwrap()];
         drop((held, administrator));
-        assert!(begin(0, Standing::Usual).is_ok());
+        let last = begin(0, Standing::Usual);
+        assert!(last.is_ok());
+        drop(looking);
+        assert!(begin(1, Standing::Usual).is_ok() && last.is_ok());
     }
 }

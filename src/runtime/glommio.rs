@@ -163,6 +163,20 @@ impl Door for Core {
         spawn_into(self.queue(priority), answering);
     }
 
+    fn spawn_between_nodes(&self, mut task: LocalFuture<()>) {
+        let ticker = Rc::clone(&self.tickers[0]);
+        let moving = poll_fn(move |cx| {
+            let polled = task.as_mut().poll(cx);
+            ticker.guard();
+            polled
+        });
+        spawn_into(self.queue(Priority::Answer), moving);
+    }
+
+    fn rest(&self) {
+        self.tickers[0].rest();
+    }
+
     fn is_long_query(&self) -> bool {
         glommio::executor().current_task_queue() == self.queue(Priority::Query)
     }
@@ -347,6 +361,13 @@ mod tests {
         }
     }
 
+    /// Works for less than makes a query a long one; whether another process took the processor in its midst, which counts as work.
+    async fn work_briefly() -> bool {
+        let begun = Instant::now();
+        work(SHORT_QUERY / 4).await;
+        begun.elapsed() > SHORT_QUERY / 2
+    }
+
     #[test]
     #[ignore = "takes the processors from the tests beside it"]
     fn a_core_begins_also_when_its_processor_is_busy_with_other_threads() {
@@ -378,21 +399,27 @@ mod tests {
         let (ask, asked) = flume::bounded::<u32>(1);
         let (answer, answered) = flume::bounded::<u32>(1);
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
-            let found = runtime.run(Priority::Query, async move {
-                let queue = || glommio::executor().current_task_queue();
-                let first = queue();
-                work(SHORT_QUERY / 4).await;
-                let still = queue();
-                work(SHORT_QUERY * 2).await;
-                ask.send_async(20).await.expect("there is another thread");
-                let heard = answered.recv_async().await.expect("it answers");
-                (first == still, first == queue(), heard)
-            });
-            found.await
+            loop {
+                let (ask, answered) = (ask.clone(), answered.clone());
+                let found = runtime.run(Priority::Query, async move {
+                    let queue = || glommio::executor().current_task_queue();
+                    let first = queue();
+                    let is_disturbed = work_briefly().await;
+                    let still = queue();
+                    work(SHORT_QUERY * 2).await;
+                    ask.send_async(20).await.expect("there is another thread");
+                    let heard = answered.recv_async().await.expect("it answers");
+                    (is_disturbed, (first == still, first == queue(), heard))
+                });
+                let (is_disturbed, found) = found.await.expect("it ran");
+                if !is_disturbed {
+                    return found;
+                }
+            }
         });
-        let other = std::thread::spawn(move || answer.send(asked.recv().expect("asked") + 1));
+        let other = std::thread::spawn(move || asked.iter().try_for_each(|number| answer.send(number + 1)));
         let found = core.expect("started").join().expect("ended");
-        assert_eq!(found, Some((true, false, 21)));
+        assert_eq!(found, (true, false, 21));
         assert!(other.join().expect("no panic").is_ok());
     }
 
@@ -431,18 +458,26 @@ mod tests {
                 let is_done = Rc::clone(&done);
                 core.begin_query(async move { is_done.set(true) }, || false).await;
                 assert!(done.get(), "it needs no task of its own");
-                let (pieces, received) = flume::unbounded();
-                let first = received.clone();
-                let query = async move {
-                    work(SHORT_QUERY / 4).await;
-                    let _ = pieces.send(queue() == own);
-                    work(SHORT_QUERY * 2).await;
-                    let _ = pieces.send(queue() == own);
-                };
-                core.begin_query(query, move || !first.is_empty()).await;
-                let pieces =
-                    [received.try_recv().ok(), received.try_recv().ok(), received.recv_async().await.ok()];
-                let _ = answer.send(pieces);
+                loop {
+                    let (pieces, received) = flume::unbounded();
+                    let first = received.clone();
+                    let query = async move {
+                        let is_disturbed = work_briefly().await;
+                        let _ = pieces.send((queue() == own, is_disturbed));
+                        work(SHORT_QUERY * 2).await;
+                        let _ = pieces.send((queue() == own, is_disturbed));
+                    };
+                    core.begin_query(query, move || !first.is_empty()).await;
+                    let pieces = [
+                        received.try_recv().ok(),
+                        received.try_recv().ok(),
+                        received.recv_async().await.ok(),
+                    ];
+                    if !pieces.iter().flatten().any(|(_, is_disturbed)| *is_disturbed) {
+                        let _ = answer.send(pieces.map(|piece| piece.map(|(is_own, _)| is_own)));
+                        return;
+                    }
+                }
             });
             found.recv_async().await.ok()
         });

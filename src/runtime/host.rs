@@ -33,6 +33,22 @@ pub fn survey() -> Host {
     }
 }
 
+/// Descriptors that must be free for a process to work: every connection needs one, and every query some.
+const FILES_FREE_MIN: usize = 8;
+
+/// What is wrong when hardly any more files or connections can be opened.
+pub fn short_of_files() -> Option<String> {
+    // SAFETY: each call makes a descriptor of its own, which is closed below; a failure is a negative number.
+    let opened: Vec<i32> =
+        (0..FILES_FREE_MIN).map(|_| unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }).collect();
+    let is_short = opened.iter().any(|descriptor| *descriptor < 0);
+    for descriptor in opened.into_iter().filter(|descriptor| *descriptor >= 0) {
+        // SAFETY: it was made above, and nobody else knows it.
+        unsafe { libc::close(descriptor) };
+    }
+    is_short.then(|| "too many open files and connections: raise the limit with ulimit -n".to_owned())
+}
+
 /// Keeps the kernel from backing memory with huge pages unasked: bodies and batches come and go, and clearing two
 /// megabytes for each costs more CPU, and holds more memory, than the larger pages save.
 fn refuse_huge_pages() {

@@ -7,6 +7,7 @@
 pub mod allocator;
 pub mod glommio;
 pub mod host;
+pub mod settled;
 #[cfg(feature = "sim")]
 pub mod sim;
 
@@ -60,6 +61,12 @@ pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 /// What the two sides implement.
 pub trait Door {
     fn spawn(&self, priority: Priority, task: LocalFuture<()>);
+    /// See [`Runtime::spawn_between_nodes`].
+    fn spawn_between_nodes(&self, task: LocalFuture<()>) {
+        self.spawn(Priority::Answer, task);
+    }
+    /// See [`Runtime::rest`].
+    fn rest(&self) {}
     /// Whether the running task is part of a query that has worked for long.
     fn is_long_query(&self) -> bool {
         false
@@ -106,6 +113,18 @@ impl Runtime {
     /// Starts a task on this core. It runs to its end, or to the end of the core.
     pub fn spawn(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
         self.0.spawn(priority, Box::pin(task));
+    }
+
+    /// Starts what moves questions and answers between nodes. It is among the answers, but the core does not stay awake for what comes
+    /// next: that takes its time, and where nodes share a processor the other one needs it.
+    pub fn spawn_between_nodes(&self, task: impl Future<Output = ()> + 'static) {
+        self.0.spawn_between_nodes(Box::pin(task));
+    }
+
+    /// The running task has answered another node: a core without other questions rests at once, and leaves a processor that nodes share to
+    /// whoever asked.
+    pub fn rest(&self) {
+        self.0.rest();
     }
 
     /// Whether the running task is part of a query that has worked for long: then its parts on other cores are, too.

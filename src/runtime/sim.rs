@@ -1,10 +1,11 @@
 //! The simulated side of the runtime door: one thread, virtual time, and an order of tasks the seed chooses.
 //!
 //! Time stands still while a task can run, then jumps to the next timer. All simulated cores share one [`Simulation`],
-//! so that messages between them are interleaved by the same seed.
+//! so that messages between them are interleaved by the same seed. Those of one [`Machine`] can end all at once, as a process
+//! does that is killed.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
@@ -23,11 +24,25 @@ const START_WALL_NS: i64 = 1_704_067_200_000_000_000;
 #[derive(Clone)]
 pub struct Simulation(Rc<Inner>);
 
+/// Cores that end together; cheap to clone.
+#[derive(Clone)]
+pub struct Machine {
+    simulation: Simulation,
+    number: u64,
+    /// What its wall clock is ahead of the others'.
+    ahead_ns: Rc<Cell<i64>>,
+}
+
+/// Of the tasks that belong to no machine.
+const NO_MACHINE: u64 = 0;
+
 struct Inner {
     random: Cell<u64>,
     now_ns: Cell<u64>,
     next: Cell<u64>,
-    tasks: RefCell<HashMap<u64, LocalFuture<()>>>,
+    /// With their machines.
+    tasks: RefCell<BTreeMap<u64, (u64, LocalFuture<()>)>>,
+    machines_gone: RefCell<BTreeSet<u64>>,
     /// Tasks that can run. Behind a mutex only because a waker must be able to travel.
     ready: Arc<Mutex<Vec<u64>>>,
     timers: RefCell<BTreeMap<(u64, u64), Waker>>,
@@ -54,6 +69,7 @@ impl Simulation {
             now_ns: Cell::new(0),
             next: Cell::new(0),
             tasks: RefCell::default(),
+            machines_gone: RefCell::default(),
             ready: Arc::default(),
             timers: RefCell::default(),
         }))
@@ -64,6 +80,10 @@ impl Simulation {
         Runtime::new(Rc::new(self.clone()))
     }
 
+    pub fn machine(&self) -> Machine {
+        Machine { simulation: self.clone(), number: self.number() + 1, ahead_ns: Rc::default() }
+    }
+
     pub fn now_ns(&self) -> u64 {
         self.0.now_ns.get()
     }
@@ -72,9 +92,12 @@ impl Simulation {
     pub fn block_on<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let slot = Rc::clone(&result);
-        self.start(Box::pin(async move {
-            *slot.borrow_mut() = Some(main.await);
-        }));
+        self.start(
+            NO_MACHINE,
+            Box::pin(async move {
+                *slot.borrow_mut() = Some(main.await);
+            }),
+        );
         let (mut now_ns, mut turns) = (self.now_ns(), 0);
         loop {
             if let Some(value) = result.borrow_mut().take() {
@@ -105,17 +128,22 @@ impl Simulation {
             waker.wake();
             return true;
         };
-        let Some(mut task) = inner.tasks.borrow_mut().remove(&number) else { return true };
+        let Some((machine, mut task)) = inner.tasks.borrow_mut().remove(&number) else { return true };
         let waker = Waker::from(Arc::new(TaskWaker { number, ready: Arc::clone(&inner.ready) }));
-        if task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
-            inner.tasks.borrow_mut().insert(number, task);
+        if task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending()
+            && !inner.machines_gone.borrow().contains(&machine)
+        {
+            inner.tasks.borrow_mut().insert(number, (machine, task));
         }
         true
     }
 
-    fn start(&self, task: LocalFuture<()>) {
+    fn start(&self, machine: u64, task: LocalFuture<()>) {
+        if self.0.machines_gone.borrow().contains(&machine) {
+            return;
+        }
         let number = self.number();
-        self.0.tasks.borrow_mut().insert(number, task);
+        self.0.tasks.borrow_mut().insert(number, (machine, task));
         self.0.ready.lock().expect("one thread: never poisoned").push(number);
     }
 
@@ -126,7 +154,7 @@ impl Simulation {
 
 impl Door for Simulation {
     fn spawn(&self, _: Priority, task: LocalFuture<()>) {
-        self.start(task);
+        self.start(NO_MACHINE, task);
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
@@ -154,6 +182,53 @@ impl Door for Simulation {
         let state = self.0.random.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
         self.0.random.set(state);
         mix(state)
+    }
+
+    fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+}
+
+impl Machine {
+    /// The handle of one of its cores.
+    pub fn runtime(&self) -> Runtime {
+        Runtime::new(Rc::new(self.clone()))
+    }
+
+    /// Ends all its tasks where they stand, and those they would begin.
+    pub fn kill(&self) {
+        let inner = &self.simulation.0;
+        inner.machines_gone.borrow_mut().insert(self.number);
+        let mut tasks = inner.tasks.borrow_mut();
+        let own = tasks.extract_if(.., |_, (machine, _)| *machine == self.number).collect::<Vec<_>>();
+        drop(tasks);
+        drop(own);
+    }
+
+    pub fn set_clock_ahead(&self, ahead_ns: i64) {
+        self.ahead_ns.set(ahead_ns);
+    }
+}
+
+impl Door for Machine {
+    fn spawn(&self, _: Priority, task: LocalFuture<()>) {
+        self.simulation.start(self.number, task);
+    }
+
+    fn sleep(&self, time: Duration) -> LocalFuture<()> {
+        self.simulation.sleep(time)
+    }
+
+    fn wall_ns(&self) -> i64 {
+        self.simulation.wall_ns() + self.ahead_ns.get()
+    }
+
+    fn monotonic_ns(&self) -> u64 {
+        self.simulation.now_ns()
+    }
+
+    fn random(&self) -> u64 {
+        self.simulation.random()
     }
 
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {
@@ -196,6 +271,35 @@ mod tests {
         assert!((0..20).any(|seed| trace(seed) != trace(7)), "the seed chooses the order");
         let last = trace(3).last().copied().unwrap();
         assert_eq!(last.1, 60, "time jumps to the timers");
+    }
+
+    #[test]
+    fn a_machine_that_is_killed_takes_all_its_tasks_along_and_no_others() {
+        struct Ends(Runtime, Rc<Cell<u32>>);
+        impl Drop for Ends {
+            fn drop(&mut self) {
+                let count = Rc::clone(&self.1);
+                self.0.spawn(Priority::Control, async move { count.set(count.get() + 100) });
+                self.1.set(self.1.get() + 1);
+            }
+        }
+        let simulation = Simulation::new(1);
+        let (machine, runtime, count) = (simulation.machine(), simulation.runtime(), Rc::new(Cell::new(0)));
+        simulation.block_on(async move {
+            for runtime in [machine.runtime(), runtime.clone()] {
+                let ends = Ends(runtime.clone(), Rc::clone(&count));
+                let sleeping = runtime.clone();
+                runtime.spawn(Priority::Query, async move {
+                    sleeping.sleep(Duration::from_secs(1)).await;
+                    drop(ends);
+                });
+            }
+            runtime.sleep(Duration::from_millis(1)).await;
+            machine.kill();
+            assert_eq!(count.get(), 1, "what a task holds is let go, and starts nothing");
+            runtime.sleep(Duration::from_secs(2)).await;
+            assert_eq!(count.get(), 102);
+        });
     }
 
     #[test]

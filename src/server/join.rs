@@ -27,6 +27,9 @@ const JOIN_MAX: Duration = Duration::from_secs(60);
 /// One member's answer: it has to ask the leader, who may just be elected.
 const ANSWER_MAX: Duration = Duration::from_secs(12);
 
+/// Why a node ends that serves what it has, though others have taken its place.
+const DROPPED: &str = "the cluster has dropped this node: it can join with empty folders";
+
 /// Between two rounds over the addresses.
 const JOIN_AGAIN: Duration = Duration::from_millis(500);
 
@@ -51,6 +54,8 @@ pub struct Neighbours {
     pub join: Vec<String>,
     /// Who answers the others for the catalogue, as soon as there is one.
     pub calls: Rc<OnceCell<Rc<CatalogueCalls>>>,
+    /// Told why this node may not go on: it was dropped while it was away.
+    pub dropped: Rc<dyn Fn(String)>,
 }
 
 type Result<T> = std::result::Result<T, String>;
@@ -237,7 +242,7 @@ impl Start<'_> {
             (Rc::clone(&neighbours.nodes), self.runtime.clone(), self.request(data.cluster_id));
         let known = data.nodes.iter().filter(|node| node.id != this).map(|node| node.tcp_address.clone());
         let mut addresses: Vec<String> = neighbours.join.iter().cloned().chain(known).collect();
-        let member_calls = Rc::clone(&neighbours.calls);
+        let (member_calls, dropped) = (Rc::clone(&neighbours.calls), Rc::clone(&neighbours.dropped));
         self.runtime.spawn(Priority::Control, async move {
             // Each has to hear it once; who is away hears of it from the others.
             for _ in 0..JOIN_MAX.as_millis() / JOIN_AGAIN.as_millis() {
@@ -250,7 +255,8 @@ impl Start<'_> {
                             }
                         }
                         Ok(JoinAnswer::Refused(why)) => {
-                            tracing::error!(address, why, "another node does not know this one")
+                            tracing::error!(address, why, "another node does not know this one");
+                            return dropped(DROPPED.to_owned());
                         }
                         Ok(JoinAnswer::Later(_)) | Err(_) => missed.push(address),
                     }

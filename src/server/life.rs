@@ -1,6 +1,6 @@
 //! One core of a running node, from its thread's first to its last moment.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -10,28 +10,33 @@ use std::time::Duration;
 use futures_lite::future::or;
 use tidemark_engine::disk::uring::UringDisk;
 use tidemark_engine::model::NodeId;
+use tidemark_engine::scan::request::ShardRef;
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::uring::{Accepted, SocketConnector, SocketListener};
 use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
 
-use crate::cluster::hints::{HintLimits, HintQueues, Surroundings};
 use crate::cluster::writes::Writes;
-use crate::cluster::{Access, Nodes, Peers};
+use crate::cluster::{Access, Greeter, Nodes, Peers};
 use crate::config::Config;
 use crate::cores::serve::NodeServices;
 use crate::cores::start::{Core, CoreSetup};
-use crate::cores::{CoreStats, Cores, KillOutcome, LateMark, LateWatch, QueryInfo, SenderCount, TaggedStats};
+use crate::cores::{
+    CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered,
+    SenderCount, StatementStats, TaggedStats,
+};
 use crate::http::{AccessLog, Http};
-use crate::meta::{Leader, MetaStore};
+use crate::meta::MetaStore;
 use crate::runtime::{LocalFuture, Priority, Runtime};
 use crate::service::continuous_query::{self, RunRequest};
+use crate::service::rejects::{Gathered, Rejects};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention};
-use crate::write::replicas::Others;
+use crate::stats::history::History;
 
 use super::certificates::{Certificates, Shown};
-use super::join::{About, Neighbours};
+use super::join::About;
 use super::nodes::Calls;
+use super::recent::Recent;
 use super::start::{Disks, Started, start};
 use super::{inputs, nodes};
 
@@ -103,6 +108,7 @@ pub struct CoreLife {
     pub catalogue_way: nodes::CatalogueWay,
     pub about: About,
     pub access_log: Option<flume::Sender<String>>,
+    pub recent: Recent,
     pub events: flume::Sender<Event>,
     pub orders: flume::Receiver<Order>,
 }
@@ -120,24 +126,20 @@ impl CoreLife {
 
     async fn run(self, runtime: Runtime) -> Result<(), String> {
         let told = |error: tidemark_engine::Error| error.to_string();
-        let above: Rc<Above> = Rc::default();
+        let above = Rc::new(Above { recent: self.recent, ..Above::default() });
         let Sockets { http: http_socket, unix, nodes: node_socket, inputs: input_sockets } = self.sockets;
         let (request_bytes, is_watching) = (self.body_bytes / NODES_SHARE, self.setup.end.core() == 0);
         let calls = Calls::new(&self.catalogue_way);
+        let listener = node_socket.map(SocketListener::tcp).transpose();
+        let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;
+        let greeter = Greeter::new(runtime.clone(), Rc::new(SocketConnector), self.access);
         let (peers, node_server) =
-            nodes::start(&runtime, self.access, node_socket, request_bytes, is_watching, Rc::clone(&calls))?;
-        let neighbours = is_watching.then(|| {
-            let known = Rc::default();
-            let answering =
-                nodes::answer_for_catalogue(runtime.clone(), self.catalogue_way.1, Rc::clone(&known));
-            runtime.spawn(Priority::Control, answering);
-            let join = self.config.join.split(',').map(str::trim).filter(|address| !address.is_empty());
-            Neighbours {
-                nodes: Rc::new(peers.clone()),
-                join: join.map(str::to_owned).collect(),
-                calls: known,
-            }
-        });
+            nodes::start(greeter, listener, request_bytes, is_watching, Rc::clone(&calls));
+        let asked = self.catalogue_way.1;
+        let events = self.events.clone();
+        let dropped = Rc::new(move |why| _ = events.send(Event::Failed(why)));
+        let neighbours =
+            is_watching.then(|| nodes::neighbours(&runtime, &peers, &self.config.join, asked, dropped));
         let _ = above.peers.set(peers.clone());
         let disks =
             Disks { data: UringDisk::new(&self.data_folder), meta: UringDisk::new(&self.meta_folder) };
@@ -156,16 +158,26 @@ impl CoreLife {
         ));
         let _ = above.http.set(Rc::clone(&serving));
         above.follow_nodes();
+        let (executor, owners) = (&serving.executor, serving.writer.backend());
+        let hints_disk = UringDisk::new(&self.hints_folder);
         let hints =
-            join_nodes(&core.cores, &serving, &config, peers, UringDisk::new(&self.hints_folder)).await;
+            nodes::join(&core.cores, executor, owners, &config, peers.clone(), hints_disk, meta.clone())
+                .await;
         let hints = hints.map_err(told)?;
-        calls.begin(Writes::new(core.cores.clone()), serving.executor.clone());
+        let writes = Writes::new(core.cores.clone(), Rc::new(peers)).noting_gaps(&hints);
+        calls.begin(writes, serving.executor.clone());
         above.start_subscriber(&serving, &config, self.subscriber_tls);
+        if core.cores.this() == 0 {
+            above.keep_rejects_in(UringDisk::new(&self.data_folder), &runtime).await;
+        }
         let shown = Shown::new(self.certificates);
         let stop = start_listening(&core, &serving, http_socket, unix, &shown)?;
         inputs::start(&serving, &config, input_sockets, &shown, &stop, &above.listeners)?;
         if core.cores.this() == 0 {
             start_services(&serving, &config);
+            let history =
+                Rc::clone(&above.history).run(core.cores.clone(), UringDisk::new(&self.data_folder));
+            runtime.spawn(Priority::Control, history);
             if let Some(meta) = &meta {
                 above.start_continuous_queries(&serving, &config, meta.clone());
             }
@@ -195,35 +207,15 @@ impl CoreLife {
             tracing::warn!(%error, "the store did not close cleanly; the next start replays");
         }
         hints.close().await.map_err(told)?;
+        if let Some(rejects) = above.rejects.get() {
+            rejects.close(runtime.wall_ns()).await.map_err(told)?;
+        }
         if let Some(meta) = meta {
             meta.close().await.map_err(told)?;
         }
         let _ = self.events.send(Event::Closed);
         Ok(())
     }
-}
-
-/// From now on other nodes have their part in writes and answers.
-async fn join_nodes(
-    cores: &Cores,
-    http: &Http,
-    config: &Config,
-    peers: Peers,
-    disk: UringDisk,
-) -> tidemark_engine::Result<HintQueues<UringDisk>> {
-    let nodes: Rc<dyn Nodes> = Rc::new(peers);
-    let write_timeout = config.coordinator.write_timeout.std();
-    let limits = HintLimits::of(&config.hinted_handoff, write_timeout, cores.count());
-    let hints = HintQueues::open(disk, Surroundings::of(cores, Rc::clone(&nodes)), limits).await?;
-    http.executor.join(Rc::clone(&nodes));
-    http.writer.backend().join(Others {
-        nodes,
-        hints: Rc::new(hints.clone()),
-        runtime: cores.runtime().clone(),
-        write_timeout,
-        waiting: RefCell::default(),
-    });
-    Ok(hints)
 }
 
 /// What other cores may ask of this core's HTTP side, which exists only once its store is open.
@@ -236,6 +228,12 @@ struct Above {
     continuous_queries: OnceCell<flume::Sender<RunRequest>>,
     subscriber: OnceCell<Subscriber>,
     listeners: inputs::Listeners,
+    /// On core 0.
+    history: Rc<History>,
+    /// On core 0.
+    refused: Rc<Gathered>,
+    rejects: OnceCell<Rc<Rejects<UringDisk>>>,
+    recent: Recent,
 }
 
 impl Above {
@@ -243,6 +241,17 @@ impl Above {
     fn follow_nodes(&self) {
         if let (Some(peers), Some(http)) = (self.peers.get(), self.http.get()) {
             peers.follow(NodeId(http.cores.node()), &http.cores.view().current());
+        }
+    }
+
+    /// A node that cannot keep them does all else.
+    async fn keep_rejects_in(&self, disk: UringDisk, runtime: &Runtime) {
+        match Rejects::open(disk, Rc::clone(&self.refused)).await.map(Rc::new) {
+            Ok(rejects) => {
+                runtime.spawn(Priority::Background, Rc::clone(&rejects).run(runtime.clone()));
+                let _ = self.rejects.set(rejects);
+            }
+            Err(error) => tracing::warn!(%error, "refused lines are not kept"),
         }
     }
 
@@ -279,10 +288,11 @@ impl Above {
         let (sender, requests) = flume::bounded(RUN_REQUESTS_MAX);
         let _ = self.continuous_queries.set(sender);
         let (http, runtime) = (Rc::clone(http), http.cores.runtime().clone());
+        let this = NodeId(http.cores.node());
         let leads_until = move |is_leader: bool| {
             let (meta, runtime) = (meta.clone(), runtime.clone());
             async move {
-                while (meta.leader() == Leader::This) != is_leader {
+                while (meta.leading_node(this) == Some(this)) != is_leader {
                     runtime.beat().await;
                 }
             }
@@ -336,6 +346,22 @@ impl NodeServices for Above {
         })
     }
 
+    fn hinted(&self) -> Option<Vec<(NodeId, u64)>> {
+        self.http.get()?.writer.backend().hinted()
+    }
+
+    fn gaps(&self) -> GapClocks {
+        self.http.get().map_or_else(GapClocks::default, |http| http.writer.backend().gaps())
+    }
+
+    fn keep_for_others(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<tidemark_engine::Result<()>> {
+        let writer = self.http.get().map(|http| Rc::clone(&http.writer));
+        Box::pin(async move {
+            let writer = writer.ok_or(tidemark_engine::Error::Closed)?;
+            writer.backend().keep_for_others(&writes).await
+        })
+    }
+
     fn count_senders(&self, begin: bool) -> Vec<SenderCount> {
         self.http.get().map_or_else(Vec::new, |http| http.requests.count(begin))
     }
@@ -347,9 +373,39 @@ impl NodeServices for Above {
         all
     }
 
+    fn statement_stats(&self) -> Vec<StatementStats> {
+        self.http.get().map_or_else(Vec::new, |http| http.executor.statistics())
+    }
+
+    fn remembered(&self, since_ms: i64) -> Remembered {
+        Remembered { samples: self.history.since(since_ms), warnings: self.recent.list() }
+    }
+
+    fn watch_rejects(&self, database: &str) {
+        if let Some(http) = self.http.get() {
+            http.watch_rejects(database);
+        }
+    }
+
+    fn keep_rejects(&self, rejects: Vec<Reject>) {
+        self.refused.add(rejects);
+    }
+
+    fn rejects(&self, database: String) -> LocalFuture<tidemark_engine::Result<Vec<Reject>>> {
+        let kept = self.rejects.get().cloned().zip(self.http.get().cloned());
+        Box::pin(async move {
+            match kept {
+                Some((kept, http)) => kept.list(&database, http.cores.runtime().wall_ns()).await,
+                None => Ok(Vec::new()),
+            }
+        })
+    }
+
     fn catalogue_changed(&self) {
         self.follow_nodes();
-        if let (Some(subscriber), Some(http)) = (self.subscriber.get(), self.http.get()) {
+        let Some(http) = self.http.get() else { return };
+        http.executor.catalogue_changed();
+        if let Some(subscriber) = self.subscriber.get() {
             subscriber.follow(&http.cores.view().current());
         }
     }

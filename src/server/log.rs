@@ -11,14 +11,20 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use super::recent::Recent;
 use crate::config::Logging;
 
 /// Lines waiting for the writing thread; more are dropped.
 const LINES_MAX: usize = 10_000;
 
+/// Longest the end of the process waits for a log that takes no more.
+const DRAIN_MAX: Duration = Duration::from_secs(1);
+
 /// The thread that writes lines; lives as long as the process.
 pub struct LineWriter {
+    /// An empty one asks whether those before it are written.
     lines: flume::Sender<String>,
+    written: flume::Receiver<()>,
     /// The file, if it is one, and where it goes when it is opened anew.
     file: Option<(PathBuf, flume::Sender<File>)>,
 }
@@ -32,8 +38,13 @@ impl LineWriter {
         };
         let (lines, receiver) = flume::bounded::<String>(LINES_MAX);
         let (reopen, reopened) = flume::unbounded::<File>();
+        let (told, written) = flume::unbounded();
         std::thread::Builder::new().name("log".to_owned()).spawn(move || {
             for line in receiver {
+                if line.is_empty() {
+                    let _ = told.send(());
+                    continue;
+                }
                 if let Some(file) = reopened.try_iter().last() {
                     out = Box::new(file);
                 }
@@ -41,7 +52,7 @@ impl LineWriter {
                 let _ = out.write_all(line.as_bytes());
             }
         })?;
-        Ok(Self { lines, file: file.map(|path| (path.to_owned(), reopen)) })
+        Ok(Self { lines, written, file: file.map(|path| (path.to_owned(), reopen)) })
     }
 
     /// Goes on in a new file where the old one was renamed. On an error the old one stays.
@@ -58,14 +69,9 @@ impl LineWriter {
 
     /// Waits until what was logged is written, but not for ever.
     pub fn drain(&self) {
-        for _ in 0..100 {
-            if self.lines.is_empty() {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(5));
+        if self.lines.send_timeout(String::new(), DRAIN_MAX).is_ok() {
+            let _ = self.written.recv_timeout(DRAIN_MAX);
         }
-        // The last line may be on its way.
-        std::thread::sleep(Duration::from_millis(2));
     }
 }
 
@@ -110,8 +116,8 @@ impl MakeWriter<'_> for Events {
     }
 }
 
-/// Sends the process's events to standard error in the form asked for.
-pub fn start(config: &Logging) -> std::io::Result<LineWriter> {
+/// Sends the process's events to standard error in the form asked for, and warnings to `recent` too.
+pub fn start(config: &Logging, recent: Recent) -> std::io::Result<LineWriter> {
     use std::io::IsTerminal;
     let writer = LineWriter::start(None)?;
     let level = match config.level.to_ascii_lowercase().as_str() {
@@ -146,6 +152,23 @@ pub fn start(config: &Logging) -> std::io::Result<LineWriter> {
             .boxed(),
     };
     // A second server in one process keeps the first one's log.
-    let _ = tracing_subscriber::registry().with(layer).try_init();
+    let _ = tracing_subscriber::registry().with(layer).with(recent.with_filter(LevelFilter::WARN)).try_init();
     Ok(writer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_that_was_logged_is_in_the_file_at_the_end() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("log");
+        let writer = LineWriter::start(Some(&path)).unwrap();
+        for round in 1..=100 {
+            (0..100).for_each(|_| writer.sender().send("a line\n".to_owned()).unwrap());
+            writer.drain();
+            assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 100 * round);
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A lone server needs it for nothing: whatever is wrong with it is a line in the log, and clients are served all the same.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -10,17 +10,27 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_engine::disk::Disk;
 use tidemark_engine::model::NodeId;
 use tidemark_net::mux::handshake::Secret;
-use tidemark_net::socket::uring::{self, SocketConnector, SocketListener};
+use tidemark_net::socket::Listener;
+use tidemark_net::socket::uring;
 
+use super::join::Neighbours;
 use super::{tls, wait_until_free};
+use crate::cluster::hints::{HintLimits, HintQueues, Surroundings};
 use crate::cluster::raft_link::CatalogueCalls;
 use crate::cluster::writes::Writes;
-use crate::cluster::{self, Access, Answer, Call, CallError, Greeter, Peers, Service};
+use crate::cluster::{
+    self, Access, Answer, Call, CallError, Greeter, Nodes, Peers, Service, compare, shard_copy, watch,
+};
 use crate::config::{Config, socket_address};
+use crate::cores::Cores;
+use crate::meta::MetaStore;
 use crate::runtime::{LocalFuture, Priority, Runtime};
 use crate::statement::executor::Executor;
+use crate::write::Owners;
+use crate::write::replicas::Others;
 
 /// A former process of this node has given the port for clients back already, and this one follows. Whoever else has it keeps it.
 const TAKEN_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -79,22 +89,69 @@ pub fn advertised(config: &Config, address: Option<SocketAddr>) -> String {
 }
 
 /// Begins to ask and to serve other nodes on this core, of which one `is_watching` over them.
-pub fn start(
-    runtime: &Runtime,
-    access: Access,
-    socket: Option<OwnedFd>,
+pub fn start<L: Listener + 'static>(
+    greeter: Greeter,
+    listener: Option<L>,
     memory_bytes: u64,
     is_watching: bool,
     calls: Rc<Calls>,
-) -> Result<(Peers, Rc<cluster::Server>), String> {
-    let greeter = Greeter::new(runtime.clone(), Rc::new(SocketConnector), access);
+) -> (Peers, Rc<cluster::Server>) {
     let peers = Peers::start(greeter.clone(), is_watching);
+    let runtime = greeter.runtime.clone();
     let server = cluster::Server::start(greeter, memory_bytes, Rc::new(calls));
-    if let Some(socket) = socket {
-        let listener = SocketListener::tcp(socket).map_err(|error| format!("cannot listen: {error}"))?;
+    if let Some(listener) = listener {
         runtime.spawn(Priority::Control, Rc::clone(&server).accept(listener));
     }
-    Ok((peers, server))
+    (peers, server)
+}
+
+/// The others as core 0 needs them to begin. `join`: addresses, separated by commas. `dropped` is told if the cluster has given this
+/// node up.
+pub fn neighbours(
+    runtime: &Runtime,
+    peers: &Peers,
+    join: &str,
+    asked: flume::Receiver<Forwarded>,
+    dropped: Rc<dyn Fn(String)>,
+) -> Neighbours {
+    let calls = Rc::default();
+    runtime.spawn(Priority::Control, answer_for_catalogue(runtime.clone(), asked, Rc::clone(&calls)));
+    let join = join.split(',').map(str::trim).filter(|address| !address.is_empty());
+    Neighbours { nodes: Rc::new(peers.clone()), join: join.map(str::to_owned).collect(), calls, dropped }
+}
+
+/// From now on other nodes have their part in this core's writes and answers. `meta`: on core 0.
+pub async fn join<D: Disk>(
+    cores: &Cores,
+    executor: &Executor,
+    owners: &Owners,
+    config: &Config,
+    peers: Peers,
+    hints_disk: D,
+    meta: Option<MetaStore>,
+) -> tidemark_engine::Result<HintQueues<D>> {
+    let nodes: Rc<dyn Nodes> = Rc::new(peers);
+    let (write_timeout, hinted_handoff) = (config.coordinator.write_timeout.std(), &config.hinted_handoff);
+    let limits = HintLimits::of(hinted_handoff, write_timeout, cores.count());
+    let hints = HintQueues::open(hints_disk, Surroundings::of(cores, Rc::clone(&nodes)), limits).await?;
+    executor.join(Rc::clone(&nodes));
+    owners.join(Others {
+        nodes: Rc::clone(&nodes),
+        hints: Rc::new(hints.clone()),
+        runtime: cores.runtime().clone(),
+        write_timeout,
+        waiting: RefCell::default(),
+    });
+    if let Some(meta) = meta {
+        let (silent, nodes_of_copies) = (owners.clone(), Rc::clone(&nodes));
+        let silent = move || silent.silent();
+        let copies = shard_copy::run(cores.clone(), nodes_of_copies, meta.clone(), silent, hints.noting());
+        cores.runtime().spawn(Priority::Background, copies);
+        cores.runtime().spawn(Priority::Background, compare::run(cores.clone(), Rc::clone(&nodes)));
+        cores.runtime().spawn(Priority::Control, watch::run(cores.clone(), nodes, meta));
+        executor.catalogue_changed();
+    }
+    Ok(hints)
 }
 
 /// Calls for the catalogue, from all cores to the one that keeps it.
@@ -137,7 +194,13 @@ impl Service for Rc<Calls> {
                     let Ok(answered) = answered.recv_async().await else { return };
                     answered
                 }
-                Call::Write | Call::RegisterFields => {
+                Call::Write
+                | Call::RegisterFields
+                | Call::KnownFields
+                | Call::Debts
+                | Call::Files
+                | Call::Bring
+                | Call::Gaps => {
                     let Some((writes, _)) = calls.data.get() else { return };
                     writes.serve(call, &body).await
                 }
@@ -156,7 +219,7 @@ impl Service for Rc<Calls> {
 }
 
 /// Answers for the catalogue, on the core that keeps it, as soon as there is one.
-pub async fn answer_for_catalogue(
+async fn answer_for_catalogue(
     runtime: Runtime,
     asked: flume::Receiver<Forwarded>,
     calls: Rc<OnceCell<Rc<CatalogueCalls>>>,

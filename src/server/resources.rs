@@ -16,12 +16,18 @@ pub const CORE_BYTES_MIN: u64 = 64 << 20;
 /// Memory that asks for one more core.
 const CORE_BYTES_WANTED: u64 = 128 << 20;
 
+/// Data files a core may keep open however few descriptors there are.
+const FILES_OPEN_MIN: usize = 8;
+
 /// What was decided.
 #[derive(Debug, Clone)]
 pub struct Resources {
     pub cores: usize,
     /// Memory of one core, all its pools together.
     pub core_bytes: u64,
+    /// Data files a core keeps open for reading: a quarter of the process's descriptors, all cores together. Connections and
+    /// journals need theirs.
+    pub files_open_max: usize,
     /// The CPU each core is pinned to; none: left to the scheduler.
     pub cpus: Vec<Option<usize>>,
 }
@@ -60,7 +66,8 @@ impl Resources {
         // More cores than CPUs share them; pinning would only tie pairs together.
         let is_pinned = cores <= host.cpus.len();
         let cpus = (0..cores).map(|core| host.cpus.get(core).copied().filter(|_| is_pinned)).collect();
-        Ok(Self { cores, core_bytes, cpus })
+        let files_open_max = (host.files as usize / 4 / cores).max(FILES_OPEN_MIN);
+        Ok(Self { cores, core_bytes, files_open_max, cpus })
     }
 }
 
@@ -122,9 +129,8 @@ fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
     let found = if catalogue.is_file() { Some(catalogue) } else { influxdb_shard(data) };
     let Some(found) = found else { return Ok(()) };
     Err(format!(
-        "{} belongs to an InfluxDB, whose files are not read in place: name new folders as meta.dir and data.dir, write \
-         out the old data with `influx_inspect export -compress -out FILE`, and bring it in with `tidemark -import \
-         -compressed -path FILE`",
+        "{} belongs to an InfluxDB, whose files are not read in place: name new folders as meta.dir and data.dir, stop \
+         influxd, and take over what it has with `tidemarkd move-in FOLDER`",
         found.display()
     ))
 }

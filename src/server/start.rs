@@ -46,9 +46,10 @@ pub async fn start<D: Disk>(
     };
     let meta = first.as_ref().map(|(meta, _)| meta.clone());
     let core = start::open(runtime.clone(), disks.data, setup, first, services).await.map_err(told)?;
-    // Other nodes may be about to carry out theirs.
+    core.cores.note_start();
+    // With others the catalogue may need them first: then it is done when it can be.
     if meta.as_ref().is_some_and(MetaStore::is_alone)
-        && let Err(error) = deletes::forget(&core.cores).await
+        && let Err(error) = deletes::settle(&core.cores).await
     {
         tracing::warn!(%error, "begun deletes are not forgotten yet; the next start tries again");
     }

@@ -4,5 +4,6 @@
 pub mod continuous_query;
 pub mod monitor;
 pub mod precreate;
+pub mod rejects;
 pub mod retention;
 pub mod subscriber;

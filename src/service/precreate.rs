@@ -13,6 +13,9 @@ use crate::write::Owners;
 pub async fn run(cores: Cores, owners: Owners, check_interval: Duration, advance: Duration, slices: u32) {
     loop {
         cores.runtime().sleep(check_interval).await;
+        if !cores.leads().await {
+            continue;
+        }
         let now = cores.runtime().wall_ns();
         for command in due(&cores.view().current(), now, advance.as_nanos() as i64, slices, &owners.silent())
         {

@@ -6,6 +6,7 @@ use tidemark_engine::model::ShardGroupId;
 
 use crate::cores::Cores;
 use crate::meta::{Command, Data};
+use crate::runtime::settled::settled;
 
 /// A deleted group is remembered this long, so that late messages about it are understood: two weeks.
 const REMEMBERED_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
@@ -14,7 +15,9 @@ const REMEMBERED_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
 pub async fn run(cores: Cores, check_interval: Duration) {
     loop {
         cores.runtime().sleep(check_interval).await;
-        enforce(&cores, cores.runtime().wall_ns()).await;
+        if cores.leads().await {
+            enforce(&cores, settled(cores.runtime().wall_ns())).await;
+        }
     }
 }
 

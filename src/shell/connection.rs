@@ -220,6 +220,8 @@ impl Connection {
             ("rp", to.retention_policy.as_str()),
             ("precision", to.precision.as_str()),
             ("consistency", to.consistency.as_str()),
+            // As exports write them; InfluxDB does not know the parameter.
+            ("unsigned", "true"),
         ];
         let response =
             self.send("POST", "write", &parameters, Some((lines, "text/plain; charset=utf-8")), None)?;
@@ -234,6 +236,26 @@ impl Connection {
             .map(Duration::from_secs);
         let body = text_of(response);
         Err(Failure::Refused { status, message: error_in(&body), body, retry_after })
+    }
+
+    /// Sends bytes, and answers with those that come back.
+    pub fn exchange(
+        &self,
+        method: &str,
+        path: &str,
+        parameters: &[(&str, &str)],
+        body: Option<&[u8]>,
+    ) -> Result<Vec<u8>, Failure> {
+        let body = body.map(|bytes| (bytes, "application/octet-stream"));
+        let response = self.send(method, path, parameters, body, None)?;
+        let status = response.status().as_u16();
+        if status != 200 {
+            let body = text_of(response);
+            return Err(Failure::Refused { status, message: error_in(&body), body, retry_after: None });
+        }
+        let mut bytes = Vec::new();
+        let read = response.into_body().into_reader().read_to_end(&mut bytes);
+        read.map(|_| bytes).map_err(|error| Failure::Unreachable(error.to_string()))
     }
 
     fn send(
@@ -431,6 +453,15 @@ mod tests {
 
     /// A server that answers one request with this text and then waits for the client to close.
     fn server(answer: &'static str) -> (Connection, std::thread::JoinHandle<String>) {
+        server_with(answer, Waiting::default(), || ())
+    }
+
+    /// The same, which does something else when it has answered.
+    fn server_with(
+        answer: &'static str,
+        waiting: Waiting,
+        then: impl FnOnce() + Send + 'static,
+    ) -> (Connection, std::thread::JoinHandle<String>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = Address::parse(&listener.local_addr().unwrap().to_string(), false).unwrap();
         let serving = std::thread::spawn(move || {
@@ -439,13 +470,14 @@ mod tests {
             let mut asked = [0; 4096];
             let count = stream.read(&mut asked).unwrap();
             stream.write_all(answer.as_bytes()).unwrap();
+            then();
             // The end comes when the client closes; it may have sent a body before.
             while stream.read(&mut [0; 4096]).is_ok_and(|count| count > 0) {}
             String::from_utf8_lossy(&asked[..count]).into_owned()
         });
         let target =
             Target { address, unix: None, unsafe_ssl: false, username: "u".into(), password: "p:ä".into() };
-        (Connection::new(target, Waiting::default()), serving)
+        (Connection::new(target, waiting), serving)
     }
 
     #[test]
@@ -476,14 +508,10 @@ mod tests {
 
     #[test]
     fn ctrl_c_ends_a_wait_and_closes_the_connection() {
-        let (connection, serving) = server("");
-        let interrupt = connection.waiting.interrupt.clone();
-        let pressed = std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(100));
-            interrupt.set();
-        });
+        let waiting = Waiting::default();
+        let interrupt = waiting.interrupt.clone();
+        let (connection, serving) = server_with("", waiting, move || interrupt.set());
         assert!(matches!(connection.query(&Ask::default()), Err(Failure::Interrupted)));
-        pressed.join().unwrap();
         serving.join().unwrap();
     }
 

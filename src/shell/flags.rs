@@ -28,6 +28,7 @@ pub struct Flags {
     pub execute: String,
     pub version: bool,
     pub import: bool,
+    pub export: bool,
     pub pps: i64,
     pub path: String,
     pub compressed: bool,
@@ -58,6 +59,7 @@ impl Default for Flags {
             execute: String::new(),
             version: false,
             import: false,
+            export: false,
             pps: 0,
             path: String::new(),
             compressed: false,
@@ -117,6 +119,8 @@ Usage of tidemark:
        Node that data should be retrieved from.
   -import
        Import a previous database export from file
+  -export
+       Write everything, or one database, as a file that -import takes, to -path or standard output
   -pps
        How many points per second the import will allow.  By default it is zero and will not throttle importing.
   -path
@@ -242,6 +246,7 @@ impl Flags {
             "execute" => Slot::Text(&mut self.execute),
             "version" => Slot::Switch(&mut self.version),
             "import" => Slot::Switch(&mut self.import),
+            "export" => Slot::Switch(&mut self.export),
             "pps" => Slot::Integer(&mut self.pps),
             "path" => Slot::Text(&mut self.path),
             "compressed" => Slot::Switch(&mut self.compressed),

@@ -5,27 +5,28 @@
 //! through [`commands`] (words of `influx`), [`backslash`] (words of `psql`) or [`query`] (InfluxQL), and an answer
 //! through [`format`] to [`output`]. It is a client: it blocks, and knows nothing of cores, engine and meta.
 
-mod answer;
+pub mod answer;
 mod backslash;
 mod catalog;
 mod chart;
 mod commands;
 mod completion;
-mod connection;
+pub mod connection;
 mod editor;
+pub mod export;
 mod flags;
 mod format;
 mod highlight;
 mod history;
 mod import;
-mod interrupt;
+pub mod interrupt;
 mod names;
 mod output;
 mod progress;
 mod query;
 mod script;
 mod session;
-mod socket;
+pub mod socket;
 mod statement;
 mod text;
 mod watch;
@@ -104,7 +105,7 @@ fn with_flags(mut flags: Flags) -> session::Result {
     } else if flags.password.is_empty() {
         flags.password = from_environment("INFLUX_PASSWORD");
     }
-    let is_interactive = has_terminal && flags.execute.is_empty() && !flags.import;
+    let is_interactive = has_terminal && flags.execute.is_empty() && !flags.import && !flags.export;
     let mut session = match Session::start(&flags, is_interactive) {
         Ok(session) => session,
         Err(error) => return fail(error),
@@ -122,6 +123,9 @@ fn with_flags(mut flags: Flags) -> session::Result {
     }
     if flags.import {
         return import::run(&session, &flags).or_else(|error| fail(format!("ERROR: {error}")));
+    }
+    if flags.export {
+        return export::run(&session, &flags).or_else(|error| fail(format!("ERROR: {error}")));
     }
     if !has_terminal {
         let mut bytes = Vec::new();

@@ -162,7 +162,7 @@ fn surroundings(session: &Session, format: Format, ask: &Ask) -> Surroundings {
 }
 
 /// Asks for the tags and the types of fields of a measurement as line protocol meets it.
-fn schema_source(connection: &Connection, ask: &Ask) -> SchemaSource {
+pub fn schema_source(connection: &Connection, ask: &Ask) -> SchemaSource {
     let connection = connection.clone();
     // The database of the first source, if the text names one.
     let database = named_database(&ask.text).unwrap_or_else(|| ask.database.clone());
@@ -177,14 +177,21 @@ fn schema_source(connection: &Connection, ask: &Ask) -> SchemaSource {
         for row in rows(format!("SHOW TAG KEYS FROM {from}")) {
             schema.tag_keys.extend(row.first().map(plain));
         }
+        let mut floats = Vec::new();
         for row in rows(format!("SHOW FIELD KEYS FROM {from}")) {
             let letter = match row.get(1).and_then(|kind| kind.as_str()) {
                 Some("integer") => 'i',
                 Some("unsigned") => 'u',
+                Some("float") => {
+                    floats.extend(row.first().map(plain));
+                    continue;
+                }
                 _ => continue,
             };
             schema.integers.extend(row.first().map(|name| (plain(name), letter)));
         }
+        // One that is a float at other times is selected as one.
+        schema.integers.retain(|name, _| !floats.contains(name));
         schema
     })
 }

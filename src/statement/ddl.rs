@@ -1,6 +1,8 @@
 //! Databases, retention policies, continuous queries, subscriptions.
 
 use super::{Environment, Result, normalise};
+use tidemark_engine::model::NodeId;
+
 use crate::influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
     Statement, SubscriptionMode,
@@ -23,6 +25,15 @@ pub async fn drop_things(environment: &impl Environment, command: Command) -> Re
         return Ok(());
     }
     environment.remove_shards(outcome.dropped_shards).await
+}
+
+/// A node that runs would go on to serve its clients from what it has.
+pub async fn drop_server(environment: &impl Environment, id: NodeId) -> Result<()> {
+    if environment.meta().node(id).is_some() && !environment.is_away(id) {
+        return Err(QueryError::statement(format!("server {id} is running: stop it first")));
+    }
+    environment.propose(Command::RemoveNode { id }).await?;
+    Ok(())
 }
 
 /// The parser admits up to `i32::MAX` copies.

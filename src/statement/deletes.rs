@@ -1,12 +1,17 @@
 //! Deletes, carried out by every node that has data they may take.
 //!
-//! The catalogue numbers a delete before any node hears of it. The node that was asked has all those nodes carry it out, itself among
-//! them, and answers its client when they have. All of this is a task of its own: a client that goes away leaves no delete half
-//! done. One that a crash cut short may be done in part: the next start says so and forgets it, for its client heard of no success.
+//! 1. The catalogue numbers a delete and lists those nodes.
+//! 2. The node that was asked has all of them carry it out, and answers its client when those that are there have done so. All of
+//!    this is a task of its own: a client that goes away leaves no delete half done.
+//! 3. Nodes that were away stay on the list. When they are back they carry it out, before they show anybody their rows.
 //!
-//! Rows written meanwhile are safe on every node: a delete takes rows of lesser versions than its own.
+//! One that a crash of the asked node cut short may be done in part. All copies have to be the same: it is carried out to the end,
+//! though its client heard of no success. Rows written meanwhile are safe: a delete takes rows of lesser versions than its own. A node that
+//! is alone keeps no versions: its next start says so and forgets the delete.
 
-use std::collections::BTreeSet;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
 
 use tidemark_engine::Error;
 use tidemark_engine::model::coded::{bytes_of, whole};
@@ -17,22 +22,30 @@ use tidemark_engine::together::together;
 
 use crate::cluster::{Answer, Call, CallError};
 use crate::cores::{CoreRequest, Cores};
-use crate::meta::{Command, Data, DeleteTarget, MetaError};
+use crate::meta::{Command, DeleteTarget, MetaError};
 use crate::query::error::{QueryError, Result};
 use crate::query::source::peers::{Peers, Unanswered};
 use crate::query::source::pieces::{Piece, send, while_working};
 use crate::runtime::Priority;
+
+/// After a missed delete that could not be carried out.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// A node that has been silent for longer does not go on with what it was asked.
+const GONE_AFTER: Duration = Duration::from_secs(15);
 
 /// One core's way to have rows deleted everywhere; cheap to clone.
 #[derive(Clone)]
 pub struct Deletes {
     cores: Cores,
     peers: Peers,
+    /// What this node has missed is being carried out.
+    is_catching_up: Rc<Cell<bool>>,
 }
 
 impl Deletes {
     pub fn new(cores: Cores, peers: Peers) -> Self {
-        Self { cores, peers }
+        Self { cores, peers, is_catching_up: Rc::default() }
     }
 
     /// Deletes on all nodes, to the end, whoever waits for it.
@@ -44,21 +57,44 @@ impl Deletes {
     }
 
     async fn everywhere(&self, target: DeleteTarget) -> Result<()> {
-        let version = self.cores.version();
-        let id = self.cores.propose(Command::StartDelete(target.clone())).await?.id;
-        let nodes = holders(&self.cores.view().current(), &target);
-        let asked = nodes.iter().map(|node| self.on(*node, version, &target)).collect();
-        let outcomes = nodes.iter().zip(together(asked).await);
-        let failed = outcomes.filter_map(|(node, outcome)| Some(refusal(*node, outcome.err()?))).next();
-        // One that failed is finished too: the client hears of it.
-        let finished = self.cores.propose(Command::FinishDelete { id }).await;
-        failed.map_or(Ok(()), Err)?;
-        finished?;
+        let (asked, version) = (self.this(), self.cores.version());
+        // Who has data is known only when it is numbered.
+        let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
+        let on_its_way: Vec<_> =
+            nodes.into_iter().map(|node| self.cores.under_way().begin(node, version)).collect();
+        let started = Command::StartDelete { version, asked, target: target.clone() };
+        let id = self.cores.propose(started).await?.id;
+        let data = self.cores.view().current();
+        let holders = data.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.left);
+        // Without it the database is gone.
+        let holders = holders.map_or(&[][..], |left| left);
+        let carried_out = holders.iter().map(|node| self.on(*node, version, &target)).collect();
+        let (mut done, mut failed) = (Vec::new(), None);
+        for (node, outcome) in holders.iter().zip(together(carried_out).await) {
+            match outcome {
+                Ok(()) => done.push(*node),
+                Err(Unanswered::Failed(error)) => failed = Some(error),
+                // Nobody who is asked for a delete is behind.
+                Err(Unanswered::Behind) => {}
+                Err(Unanswered::Lost(reason)) => {
+                    tracing::info!(%node, id, reason, "a node carries a delete out when it is back");
+                }
+            }
+        }
+        // One that failed is over everywhere: the client hears of it.
+        let noted = self.cores.propose(match failed {
+            Some(_) => Command::FinishDelete { id },
+            None => Command::NoteDelete { id, done },
+        });
+        let noted = noted.await;
+        drop(on_its_way);
+        failed.map_or(Ok(()), |error| Err(QueryError::Engine(error)))?;
+        noted?;
         Ok(())
     }
 
     async fn on(&self, node: NodeId, version: Version, target: &DeleteTarget) -> Result<(), Unanswered> {
-        if node == NodeId(self.cores.node()) {
+        if node == self.this() {
             return here(&self.cores, version, target).await.map_err(Unanswered::Failed);
         }
         self.peers.order(node, Call::Delete, bytes_of(&(version, target.clone()))).await
@@ -70,6 +106,7 @@ impl Deletes {
             answer.unsupported();
             return Ok(());
         };
+        self.cores.see_clock(version.0);
         let cores = self.cores.clone();
         let deleted = to_its_end(&self.cores, async move { here(&cores, version, &target).await });
         let deleted = while_working(self.cores.runtime(), deleted, answer).await?;
@@ -79,38 +116,71 @@ impl Deletes {
         };
         send(answer, &piece).await
     }
-}
 
-fn refusal(node: NodeId, error: Unanswered) -> QueryError {
-    match error {
-        Unanswered::Failed(error) => QueryError::Engine(error),
-        Unanswered::Lost(reason) => {
-            QueryError::statement(format!("not everything is deleted: node {node}: {reason}"))
+    /// Sees to it that nothing stays undone here, as far as the catalogue tells; on core 0, whenever there is a newer one.
+    pub fn follow(&self) {
+        if is_settled(&self.cores) || self.is_catching_up.replace(true) {
+            return;
         }
+        let deletes = self.clone();
+        self.cores.runtime().spawn(Priority::Ingest, async move {
+            while let Err(error) = settle(&deletes.cores).await {
+                tracing::warn!(%error, "a delete given while this node was away is not carried out yet");
+                deletes.cores.runtime().sleep(AGAIN).await;
+            }
+            deletes.is_catching_up.set(false);
+        });
+    }
+
+    /// Has deletes carried out to the end whose nodes have gone in the midst of them; on core 0, as long as the node runs.
+    pub async fn watch(self) {
+        let runtime = self.cores.runtime();
+        loop {
+            runtime.beat().await;
+            let data = self.cores.view().current();
+            let is_gone = |node| self.peers.nodes().is_some_and(|nodes| nodes.silence(node) >= GONE_AFTER);
+            let mut open = data.pending_deletes.iter().filter(|delete| !delete.is_answered);
+            if let Some(delete) = open.find(|delete| delete.asked != self.this() && is_gone(delete.asked)) {
+                // Without a leader it is tried again.
+                let _ = self.cores.propose(Command::NoteDelete { id: delete.id, done: Vec::new() }).await;
+            }
+        }
+    }
+
+    fn this(&self) -> NodeId {
+        NodeId(self.cores.node())
     }
 }
 
-/// The nodes that have data a delete may take.
-fn holders(data: &Data, target: &DeleteTarget) -> Vec<NodeId> {
-    let database = data.database_by_id(target.database);
-    let policies = database.into_iter().flat_map(|database| &database.retention_policies);
-    let meant = policies.filter(|policy| target.retention_policy.is_none_or(|wanted| wanted == policy.id));
-    let shards = meant.flat_map(|policy| policy.groups_in(target.time)).flat_map(|group| &group.shards);
-    let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
-    nodes.into_iter().collect()
+/// A delete that a former run of this node was asked for and did not finish, and what becomes of it.
+fn given_up(cores: &Cores) -> Option<Command> {
+    let (data, this) = (cores.view().current(), NodeId(cores.node()));
+    let mut own = data.pending_deletes.iter().filter(|delete| delete.asked == this && !delete.is_answered);
+    let id = own.find(|delete| delete.version.0 <= cores.started())?.id;
+    Some(match data.nodes.len() {
+        // Rows may have been written and acknowledged since: where a full disk did not take the note that a delete had failed,
+        // while the WAL still had room.
+        1 => Command::FinishDelete { id },
+        _ => Command::NoteDelete { id, done: Vec::new() },
+    })
 }
 
-/// At start: forgets the deletes a former run had begun and did not finish.
-///
-/// They are not carried out now. Their clients never heard of a success, and rows may have been written and acknowledged
-/// since: where a full disk did not take the note that a delete had failed, while the WAL still had room.
-pub async fn forget(cores: &Cores) -> Result<(), MetaError> {
-    for delete in cores.view().current().pending_deletes.clone() {
-        tracing::warn!(
-            id = delete.id,
-            "a delete was under way when the server stopped: it may be done in part"
-        );
-        cores.propose(Command::FinishDelete { id: delete.id }).await?;
+fn is_settled(cores: &Cores) -> bool {
+    given_up(cores).is_none() && cores.view().current().missed_delete(NodeId(cores.node())).is_none()
+}
+
+/// Sees to the deletes that a former run did not finish, and carries out those that were given while this node was away.
+pub async fn settle(cores: &Cores) -> Result<(), MetaError> {
+    while let Some(command) = given_up(cores) {
+        tracing::warn!(?command, "a delete was under way when the server stopped: it may be done in part");
+        cores.propose(command).await?;
+    }
+    let this = NodeId(cores.node());
+    while let Some(delete) = cores.view().current().missed_delete(this).cloned() {
+        let deleted = here(cores, delete.version, &delete.target).await;
+        deleted.map_err(|error| MetaError::Unavailable(error.to_string()))?;
+        tracing::info!(id = delete.id, "carried out a delete that was given while this node was away");
+        cores.propose(Command::NoteDelete { id: delete.id, done: vec![this] }).await?;
     }
     Ok(())
 }

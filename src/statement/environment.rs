@@ -3,16 +3,17 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tidemark_engine::model::{ShardGroupId, ShardId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
 use super::deletes::Deletes;
-use super::running::{Queries, Running};
+use super::running::{Queries, Rejects, Running};
 use super::{Environment, password};
 use crate::config::Config;
 use crate::cores::Cores;
 use crate::meta::{Command, Data, DeleteTarget, MetaError, Outcome};
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{Cell, Series};
+use crate::query::show::meta::NodesNow;
 use crate::query::source::peers::Peers;
 use crate::stats;
 
@@ -66,13 +67,27 @@ impl Environment for NodeEnvironment {
         self.deletes.run(target).await
     }
 
+    fn is_away(&self, node: NodeId) -> bool {
+        self.queries.is_away(node)
+    }
+
     /// The core that decided it has told the owners already.
     async fn remove_shards(&self, _: Vec<(ShardGroupId, ShardId)>) -> Result<()> {
         Ok(())
     }
 
+    async fn nodes_now(&self) -> NodesNow {
+        let (lag, now_ns) = (self.cores.lag(), self.cores.runtime().monotonic_ns());
+        let silent = lag.silent.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
+        NodesNow { leader: self.cores.leader().await, behind: lag.behind.clone(), silent: silent.collect() }
+    }
+
     async fn running_queries(&self) -> Result<Running> {
         self.queries.list(&self.meta()).await
+    }
+
+    async fn rejects(&self, database: &str) -> Result<Rejects> {
+        self.queries.rejects(&self.meta(), database).await
     }
 
     async fn kill_query(&self, id: u64, host: Option<&str>) -> Result<()> {

@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use super::deletes::Deletes;
 use super::environment::NodeEnvironment;
+use super::report::Reports;
+use super::statistics::{Run, Statistics};
 use super::{Environment, into, normalise, running};
 use crate::cluster::{Answer, Call, Nodes};
 use crate::config::Config;
-use crate::cores::Cores;
 use crate::cores::counters::{self, Active};
+use crate::cores::{Cores, StatementStats};
 use crate::influxql::ast::{SelectStatement, Source, Statement};
 use crate::meta::UserInfo;
 use crate::query::control::{Control, End};
@@ -26,14 +28,21 @@ use crate::query::source::peers::Peers;
 use crate::query::tracker::{Standing, Tracker};
 use crate::query::{self};
 use crate::query::{Defaults, Limits};
-use crate::runtime::LocalFuture;
+use crate::runtime::{LocalFuture, Priority};
 use crate::write::{Owners, Writer};
 
 /// Part of a core's query pool that one query may hold.
 const QUERY_POOL_SHARE: u64 = 2;
 
+/// Where all that have a shard were away, and none has caught up yet.
+const MAY_LACK_ROWS: &str =
+    "rows written in the last moments may be missing: no node that holds them has caught up yet";
+
 /// Bytes that lists and logs show of a statement.
 const SHOWN_BYTES_MAX: usize = 16 << 10;
+
+/// Bytes by which statistics tell statements apart.
+const COUNTED_BYTES_MAX: usize = 1 << 10;
 
 /// What a request says about all its statements.
 #[derive(Debug, Clone, Default)]
@@ -60,6 +69,8 @@ struct Inner {
     environment: NodeEnvironment,
     writer: Rc<Writer<Owners>>,
     tracker: Tracker,
+    statistics: Statistics,
+    reports: Reports,
     limits: Limits,
     timeout: Option<Duration>,
     log_after: Option<Duration>,
@@ -109,8 +120,8 @@ fn use_policy(select: &mut SelectStatement, database: &str, policy: &str) {
     }
 }
 
-/// Whether a statement changes anything; asked by GET, such statements get a warning.
-fn is_change(statement: &Statement) -> bool {
+/// Whether a statement changes anything. Asked by GET, such statements get a warning.
+pub fn is_change(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
         Select(select) => select.target.is_some(),
@@ -134,6 +145,7 @@ fn is_change(statement: &Statement) -> bool {
         | DropSeries(_)
         | DropMeasurement { .. }
         | DropShard { .. }
+        | DropServer { .. }
         | KillQuery { .. } => true,
         _ => false,
     }
@@ -154,6 +166,8 @@ impl Executor {
                 peers.clone(),
                 Rc::clone(config),
             ),
+            reports: Reports::new(cores.clone(), peers.clone()),
+            statistics: Statistics::default(),
             peers,
             deletes,
             writer,
@@ -185,9 +199,34 @@ impl Executor {
         &self.0.tracker
     }
 
+    /// What statements cost that were asked of this core.
+    pub fn statistics(&self) -> Vec<StatementStats> {
+        self.0.statistics.list()
+    }
+
+    /// What all nodes tell of themselves.
+    pub fn reports(&self) -> &Reports {
+        &self.0.reports
+    }
+
     /// From now on other nodes are asked for what lies there. Once.
     pub fn join(&self, nodes: Rc<dyn Nodes>) {
         self.0.peers.join(nodes);
+        if self.0.cores.this() == 0 {
+            self.0.cores.runtime().spawn(Priority::Control, self.0.deletes.clone().watch());
+        }
+    }
+
+    /// The way to other nodes; `None`: there are none.
+    pub fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
+        self.0.peers.nodes()
+    }
+
+    /// This core has a newer catalogue.
+    pub fn catalogue_changed(&self) {
+        if self.0.cores.this() == 0 {
+            self.0.deletes.follow();
+        }
     }
 
     /// Answers another node about data of this one ([`Call::Scan`], [`Call::Catalog`], [`Call::Delete`]) and about queries that run
@@ -253,13 +292,26 @@ impl Executor {
             std::future::pending().await
         };
         let run = futures_lite::future::or(until_ended(&control, run), time);
-        let result = at_first_wait(run, || tracked.name(shown(statement))).await;
+        let mut result = at_first_wait(run, || tracked.name(shown(statement))).await;
+        if result.is_ok() && source.may_lack_rows() {
+            result = sink.message("warning", MAY_LACK_ROWS).await;
+        }
         // What other cores did for it and nobody waits for ends now: whoever asks next finds its memory free.
         cores.cancelled_are_over().await;
         let took_ns = runtime.monotonic_ns() - started_ns;
         counters::add(&counters.query_duration_ns, took_ns);
         counters::add(&counters.query_memory_bytes, control.peak_bytes());
         counters::add(&counters.queries_finished, 1);
+        if standing != Standing::Free {
+            let (memory_bytes, is_failed) = (control.peak_bytes(), result.is_err());
+            let ended_ms = runtime.wall_ns() / 1_000_000;
+            let text = beginning(statement, COUNTED_BYTES_MAX);
+            inner.statistics.note(
+                &asked.database,
+                &text,
+                &Run { took_ns, memory_bytes, is_failed, ended_ms },
+            );
+        }
         if inner.log_after.is_some_and(|after| took_ns > after.as_nanos() as u64) {
             let (took_ms, memory_bytes) = (took_ns / 1_000_000, control.peak_bytes());
             let query = shown(statement);
@@ -370,23 +422,30 @@ impl Executor {
 
 /// A statement as lists and logs show it: without passwords, and of a long one its beginning.
 fn shown(statement: &Statement) -> String {
-    let mut text = Beginning(String::new());
-    // It fails where the text is long enough.
-    let _ = write!(text, "{statement}");
-    text.0
+    beginning(statement, SHOWN_BYTES_MAX)
 }
 
-struct Beginning(String);
+fn beginning(statement: &Statement, bytes_max: usize) -> String {
+    let mut text = Beginning { text: String::new(), bytes_max };
+    // It fails where the text is long enough.
+    let _ = write!(text, "{statement}");
+    text.text
+}
+
+struct Beginning {
+    text: String,
+    bytes_max: usize,
+}
 
 impl fmt::Write for Beginning {
     fn write_str(&mut self, more: &str) -> fmt::Result {
-        let room = SHOWN_BYTES_MAX - self.0.len();
+        let room = self.bytes_max - self.text.len();
         if more.len() <= room {
-            self.0.push_str(more);
+            self.text.push_str(more);
             return Ok(());
         }
-        self.0.push_str(&more[..more.floor_char_boundary(room)]);
-        self.0.push('…');
+        self.text.push_str(&more[..more.floor_char_boundary(room)]);
+        self.text.push('…');
         Err(fmt::Error)
     }
 }

@@ -14,7 +14,9 @@ mod into;
 pub mod normalise;
 pub mod password;
 pub mod privilege;
+pub mod report;
 mod running;
+mod statistics;
 mod user;
 
 #[cfg(test)]
@@ -23,15 +25,16 @@ mod tests;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tidemark_engine::model::{ShardGroupId, ShardId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::pace::Pace;
 
 use crate::influxql::ast::Statement;
 use crate::meta::{Command, Data, DeleteTarget, MetaError, Outcome, UserInfo};
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{ResultSink, Series};
+use crate::query::show::meta::NodesNow;
 use crate::query::{DataSource, show};
-use running::Running;
+use running::{Rejects, Running};
 
 /// What a request says about all of its statements.
 #[derive(Debug, Clone)]
@@ -82,11 +85,20 @@ pub trait Environment {
     /// Deletes on all nodes that have data of the database. Goes on to its end whoever waits for it.
     async fn delete(&self, target: DeleteTarget) -> Result<()>;
 
+    /// Whether nothing is heard of a node.
+    fn is_away(&self, node: NodeId) -> bool;
+
     /// Has the owners remove shards that the catalogue does not know any more.
     async fn remove_shards(&self, shards: Vec<(ShardGroupId, ShardId)>) -> Result<()>;
 
+    /// What the catalogue does not tell of the nodes.
+    async fn nodes_now(&self) -> NodesNow;
+
     /// Those of all nodes.
     async fn running_queries(&self) -> Result<Running>;
+
+    /// Lines that were refused, by any node: for a database, or all.
+    async fn rejects(&self, database: &str) -> Result<Rejects>;
 
     /// `host`: the node that is meant. Fails with "no such query id: n" or "already killed".
     async fn kill_query(&self, id: u64, host: Option<&str>) -> Result<()>;
@@ -167,6 +179,7 @@ pub async fn execute(
         Statement::DropShard { id } => {
             ddl::drop_things(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await
         }
+        Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id)).await,
 
         Statement::ShowMeasurements(statement) => {
             show::measurements(statement, &request, source, &meta, context.user.as_ref(), sink).await
@@ -192,7 +205,7 @@ pub async fn execute(
         Statement::ShowSubscriptions => show::meta::subscriptions(&meta, sink).await,
         Statement::ShowShards => show::meta::shards(&meta, sink).await,
         Statement::ShowShardGroups => show::meta::shard_groups(&meta, sink).await,
-        Statement::ShowServers => show::meta::servers(&meta, sink).await,
+        Statement::ShowServers => show::meta::servers(&meta, &environment.nodes_now().await, sink).await,
 
         Statement::ShowQueries => {
             let running = environment.running_queries().await?;
@@ -201,6 +214,15 @@ pub async fn execute(
                 sink.message("warning", &warning).await?;
             }
             show::meta::queries(&running.queries, sink).await
+        }
+        Statement::ShowRejects { database } => {
+            let database = database.as_deref().unwrap_or(&context.database);
+            let found = environment.rejects(database).await?;
+            for node in &found.silent {
+                let warning = format!("node {node} does not answer: what it refused is not listed");
+                sink.message("warning", &warning).await?;
+            }
+            show::meta::rejects(&found.rejects, sink).await
         }
         Statement::KillQuery { id, host } => environment.kill_query(*id, host.as_deref()).await,
         Statement::ShowStats { module } => send(environment.statistics(module.as_deref()).await?, sink).await,

@@ -1,4 +1,4 @@
-//! Password hashes: argon2id in PHC text form.
+//! Password hashes: argon2id in PHC text form, and bcrypt of users who came from an InfluxDB, until they get another password.
 //!
 //! Both functions take tens of milliseconds and 19 MiB on purpose: they run on the control thread, never on a core.
 
@@ -19,12 +19,25 @@ pub fn hash(password: &str, salt: [u8; 16]) -> Result<String, String> {
 
 /// Whether `hash` was made of this password. A hash that is none fits no password.
 pub fn verify(password: &str, hash: &str) -> bool {
+    if hash.starts_with("$2") {
+        return bcrypt::verify(password, hash).unwrap_or(false);
+    }
     PasswordHash::new(hash).is_ok_and(|hash| scheme().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hashes_of_an_influxdb_are_checked() {
+        // Made by influxd for "secret" would take its cost of 10; this has the least there is.
+        let hash = bcrypt::hash_with_salt("secret", 4, [7; 16])
+            .expect("hashes")
+            .format_for_version(bcrypt::Version::TwoA);
+        assert!(hash.starts_with("$2a$04$"));
+        assert!(verify("secret", &hash) && !verify("Secret", &hash) && !verify("secret", "$2a$04$"));
+    }
 
     #[test]
     fn a_hash_fits_its_password_only() {

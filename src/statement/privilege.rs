@@ -31,6 +31,7 @@ pub fn required(statement: &Statement) -> Vec<Requirement> {
         | AlterRetentionPolicy(_)
         | DropMeasurement { .. }
         | DropShard { .. }
+        | DropServer { .. }
         | CreateUser { .. }
         | DropUser { .. }
         | SetPassword { .. }
@@ -51,6 +52,7 @@ pub fn required(statement: &Statement) -> Vec<Requirement> {
         | KillQuery { .. } => vec![Requirement::Admin],
 
         Delete(_) | DropSeries(_) => on(&None, Privilege::Write),
+        ShowRejects { database } => on(database, Privilege::Write),
         DropRetentionPolicy { database, .. } | DropContinuousQuery { database, .. } => {
             on(&Some(database.clone()), Privilege::Write)
         }
@@ -211,6 +213,9 @@ mod tests {
             ("SHOW SERIES ON x", &reader, refused("'SHOW SERIES ON x', requires READ on x")),
             ("DELETE FROM m", &reader, refused("'DELETE FROM m', requires WRITE on db")),
             ("DELETE FROM m", &writer, "ok".into()),
+            ("SHOW REJECTS", &writer, "ok".into()),
+            ("SHOW REJECTS ON x", &writer, refused("'SHOW REJECTS ON x', requires WRITE on x")),
+            ("SHOW REJECTS", &reader, refused("'SHOW REJECTS', requires WRITE on db")),
             ("DROP RETENTION POLICY p ON db", &writer, "ok".into()),
             ("DROP DATABASE db", &all, refused("'DROP DATABASE db', requires admin privilege")),
             (

@@ -8,10 +8,11 @@ use std::time::Duration;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::coded::{Coded, Malformed, bytes_of, take_byte, whole};
 use tidemark_engine::together::together;
-use tidemark_engine::{Error, coded_enum, coded_struct};
+use tidemark_engine::{Error, coded_enum};
 
+use super::report::{self, Topic};
 use crate::cluster::Call;
-use crate::cores::{Cores, KillOutcome, QueryInfo};
+use crate::cores::{Cores, KillOutcome, QueryInfo, Reject};
 use crate::meta::{Data, NodeInfo};
 use crate::query::error::{QueryError, Result};
 use crate::query::show::meta::{RunningNode, RunningQuery};
@@ -20,11 +21,14 @@ use crate::query::source::peers::Peers;
 /// A node that does not tell by then what runs there is left out, and named.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// What a node is asked about its queries: the body of [`Call::Core`].
+/// What a node is asked about its queries, and of itself: the body of [`Call::Core`].
 #[derive(Debug, PartialEq)]
-enum Question {
+pub enum Question {
     List,
     Kill(u64),
+    Tell(Topic),
+    /// For a database, or all.
+    Rejects(String),
 }
 
 impl Coded for Question {
@@ -35,6 +39,14 @@ impl Coded for Question {
                 out.push(2);
                 id.put(out);
             }
+            Self::Tell(topic) => {
+                out.push(3);
+                topic.put(out);
+            }
+            Self::Rejects(database) => {
+                out.push(4);
+                database.put(out);
+            }
         }
     }
 
@@ -42,12 +54,36 @@ impl Coded for Question {
         Ok(match take_byte(bytes)? {
             1 => Self::List,
             2 => Self::Kill(Coded::take(bytes)?),
+            3 => Self::Tell(Coded::take(bytes)?),
+            4 => Self::Rejects(Coded::take(bytes)?),
             _ => return Err(Malformed("question about queries")),
         })
     }
 }
 
-coded_struct!(QueryInfo { id, text, database, duration_ns, is_killed });
+impl Coded for QueryInfo {
+    /// Without the memory, which the first releases do not know.
+    fn put(&self, out: &mut Vec<u8>) {
+        let Self { id, text, database, duration_ns, is_killed, memory_bytes: _ } = self;
+        id.put(out);
+        text.put(out);
+        database.put(out);
+        duration_ns.put(out);
+        is_killed.put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(Self {
+            id: Coded::take(bytes)?,
+            text: Coded::take(bytes)?,
+            database: Coded::take(bytes)?,
+            duration_ns: Coded::take(bytes)?,
+            is_killed: Coded::take(bytes)?,
+            memory_bytes: 0,
+        })
+    }
+}
+
 coded_enum!(KillOutcome { 0 => Killed, 1 => AlreadyKilled, 2 => Unknown });
 
 /// Answers another node; `None`: its release asks what this one does not know.
@@ -55,10 +91,12 @@ pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     Some(match whole(body).ok()? {
         Question::List => bytes_of(&queries_here(cores).await.ok()),
         Question::Kill(id) => bytes_of(&kill_here(cores, id).await.ok()),
+        Question::Tell(topic) => report::here(cores, topic).await.into_bytes(),
+        Question::Rejects(database) => bytes_of(&cores.rejects(database).await.ok()),
     })
 }
 
-async fn queries_here(cores: &Cores) -> Result<Vec<QueryInfo>, Error> {
+pub async fn queries_here(cores: &Cores) -> Result<Vec<QueryInfo>, Error> {
     let asked = (0..cores.count()).map(|core| cores.queries(core));
     let mut all = Vec::new();
     for queries in together(asked.collect()).await {
@@ -79,6 +117,12 @@ pub struct Running {
     pub silent: Vec<String>,
 }
 
+/// What was refused, the newest first, and the nodes that did not tell.
+pub struct Rejects {
+    pub rejects: Vec<Reject>,
+    pub silent: Vec<String>,
+}
+
 /// All nodes' queries as one of them sees them.
 pub struct Queries {
     cores: Cores,
@@ -88,6 +132,11 @@ pub struct Queries {
 impl Queries {
     pub fn new(cores: Cores, peers: Peers) -> Self {
         Self { cores, peers }
+    }
+
+    /// Whether nothing is heard of a node.
+    pub fn is_away(&self, node: NodeId) -> bool {
+        node != NodeId(self.cores.node()) && !self.peers.is_there(node)
     }
 
     pub async fn list(&self, data: &Data) -> Result<Running> {
@@ -117,6 +166,24 @@ impl Queries {
         }
         running.queries.sort_by_key(|query| (query.node.as_ref().map(|node| node.id), query.id));
         Ok(running)
+    }
+
+    pub async fn rejects(&self, data: &Data, database: &str) -> Result<Rejects> {
+        let this = NodeId(self.cores.node());
+        let mut found = self.cores.rejects(database.to_owned()).await.map_err(QueryError::Engine)?;
+        let others: Vec<&NodeInfo> = data.nodes.iter().filter(|node| node.id != this).collect();
+        let asked = others
+            .iter()
+            .map(|node| self.ask::<Vec<Reject>>(node.id, Question::Rejects(database.to_owned())));
+        let mut silent = Vec::new();
+        for (node, rejects) in others.iter().zip(together(asked.collect()).await) {
+            match rejects {
+                Some(rejects) => found.extend(rejects),
+                None => silent.push(name_of(node).to_owned()),
+            }
+        }
+        found.sort_by_key(|reject| std::cmp::Reverse(reject.time_ns));
+        Ok(Rejects { rejects: found, silent })
     }
 
     /// `own`: names of this node. `host`: the node that is meant, if any is named.
@@ -174,7 +241,7 @@ impl Queries {
 }
 
 /// What lists show of a node.
-fn name_of(node: &NodeInfo) -> &str {
+pub fn name_of(node: &NodeInfo) -> &str {
     if node.tcp_address.is_empty() { &node.http_address } else { &node.tcp_address }
 }
 
@@ -209,7 +276,12 @@ mod tests {
 
     #[test]
     fn questions_about_queries_come_back() {
-        for question in [Question::List, Question::Kill(300)] {
+        for question in [
+            Question::List,
+            Question::Kill(300),
+            Question::Tell(Topic::Queries),
+            Question::Rejects("db".into()),
+        ] {
             assert_eq!(whole(&bytes_of(&question)), Ok(question));
         }
         assert!(whole::<Question>(&[0]).is_err());

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use futures_lite::future::block_on;
+use tidemark_engine::model::NodeId;
 
 use super::*;
 use crate::influxql::parse_statement;
@@ -96,6 +97,14 @@ impl Environment for Server {
         Ok(())
     }
 
+    fn is_away(&self, _: NodeId) -> bool {
+        false
+    }
+
+    async fn nodes_now(&self) -> NodesNow {
+        NodesNow { leader: Some(NodeId(1)), behind: vec![NodeId(1)], silent: Vec::new() }
+    }
+
     async fn running_queries(&self) -> Result<Running> {
         let running = |id, duration_ns| RunningQuery {
             id,
@@ -110,6 +119,10 @@ impl Environment for Server {
             queries,
             silent: if self.tells_nodes { vec!["h3:8088".to_owned()] } else { Vec::new() },
         })
+    }
+
+    async fn rejects(&self, _: &str) -> Result<Rejects> {
+        Ok(Rejects { rejects: Vec::new(), silent: Vec::new() })
     }
 
     async fn kill_query(&self, id: u64, _: Option<&str>) -> Result<()> {
@@ -182,7 +195,10 @@ fn dropping_a_database_removes_its_shards() {
     server.check(&[
         ("SHOW SHARDS", shards),
         ("SHOW SHARD GROUPS", groups),
-        ("SHOW SERVERS", "data_nodes: 1 h:8086 h:8088; meta_nodes: 1 h:8086 h:8088"),
+        (
+            "SHOW SERVERS",
+            "data_nodes: 1 h:8086 h:8088 data catching up ; meta_nodes: 1 h:8086 h:8088 leader catching up ",
+        ),
         ("DROP SHARD 99", ""),
         ("DROP DATABASE db0", ""),
     ]);

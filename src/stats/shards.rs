@@ -14,33 +14,43 @@ use crate::meta::DatabaseInfo;
 /// Names of the statistics made here.
 pub const NAMES: [&str; 4] = ["database", "shard", "tsm1_cache", "tsm1_filestore"];
 
+/// Databases that are asked about at once: there may be thousands, each with little to tell.
+const DATABASES_AT_ONCE: usize = 64;
+
 /// Of all databases and shards, one database after the other; what a core cannot tell is left out.
 pub async fn statistics(cores: &Cores, config: &Config) -> Vec<Statistic> {
     let data = cores.view().current();
     let mut all = Vec::new();
-    for database in &data.databases {
-        let mut by_core: BTreeMap<usize, Vec<ShardRef>> = BTreeMap::new();
-        for group in database.retention_policies.iter().flat_map(|policy| policy.live_groups()) {
-            for shard in &group.shards {
-                if let Some(core) = cores.core_of(shard) {
-                    by_core.entry(core).or_default().push(ShardRef { shard: shard.id, group: group.id });
-                }
-            }
+    for databases in data.databases.chunks(DATABASES_AT_ONCE) {
+        let asked = databases.iter().map(|database| found(cores, database));
+        for (database, found) in databases.iter().zip(together(asked.collect()).await) {
+            of_database(database, &found, config, &mut all);
         }
-        let asked = by_core.into_iter().map(|(core, shards)| cores.shard_stats(core, shards));
-        let mut found = ShardsStats::default();
-        for of_core in together(asked.collect()).await {
-            match of_core {
-                Ok(of_core) => {
-                    found.shards.extend(of_core.shards);
-                    found.measurements.extend(of_core.measurements);
-                }
-                Err(error) => tracing::warn!(%error, "shards without statistics"),
-            }
-        }
-        of_database(database, &found, config, &mut all);
     }
     all
+}
+
+async fn found(cores: &Cores, database: &DatabaseInfo) -> ShardsStats {
+    let mut by_core: BTreeMap<usize, Vec<ShardRef>> = BTreeMap::new();
+    for group in database.retention_policies.iter().flat_map(|policy| policy.live_groups()) {
+        for shard in &group.shards {
+            if let Some(core) = cores.core_of(shard) {
+                by_core.entry(core).or_default().push(ShardRef { shard: shard.id, group: group.id });
+            }
+        }
+    }
+    let asked = by_core.into_iter().map(|(core, shards)| cores.shard_stats(core, shards));
+    let mut found = ShardsStats::default();
+    for of_core in together(asked.collect()).await {
+        match of_core {
+            Ok(of_core) => {
+                found.shards.extend(of_core.shards);
+                found.measurements.extend(of_core.measurements);
+            }
+            Err(error) => tracing::warn!(%error, "shards without statistics"),
+        }
+    }
+    found
 }
 
 fn of_database(database: &DatabaseInfo, found: &ShardsStats, config: &Config, all: &mut Vec<Statistic>) {

@@ -8,6 +8,7 @@ use super::router::Router;
 use super::turns::Turn;
 use super::{Backend, SLICE_BYTES, Spare, WriteError, WriteRequest, Writer, Written, answer};
 use crate::line_protocol::{Parser, Step};
+use crate::runtime::settled::settled;
 
 /// A body on its way in. Dropped before its end, nothing of it is stored.
 pub struct Early<'w, 'r, B: Backend> {
@@ -31,7 +32,7 @@ impl<B: Backend> Writer<B> {
         let policy = self.policy(&request).ok()?;
         let turn = self.turns.enter()?;
         let Spare { scratch, mut router } = self.take_spare();
-        router.begin(policy, request.now);
+        router.begin(policy, settled(request.now));
         let parser = Parser::new(request.options(), scratch);
         let (rest, is_stopped) = (Vec::new(), false);
         Some(Early { writer: self, request, parser, router, rest, is_stopped, turn })

@@ -11,7 +11,8 @@ use tidemark_engine::together::together;
 
 use super::replicas::Local;
 use super::{Backend, Consistency, Routed, WriteError};
-use crate::cores::Cores;
+use crate::cluster::{Nodes, types};
+use crate::cores::{Cores, UnderWay};
 use crate::meta::{Command, Data, MetaError};
 
 #[derive(Clone)]
@@ -28,6 +29,10 @@ impl LocalCores {
 }
 
 impl Local for LocalCores {
+    fn under_way(&self) -> &UnderWay {
+        self.cores.under_way()
+    }
+
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         self.cores.field_types()
     }
@@ -55,10 +60,11 @@ impl Local for LocalCores {
 
     async fn register_fields(
         &self,
+        nodes: &dyn Nodes,
         group: ShardGroupId,
         asked: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, tidemark_engine::Error> {
-        self.cores.register_fields(group, asked).await
+    ) -> Result<Vec<FieldDefinition>, String> {
+        types::decide(&self.cores, nodes, group, asked).await
     }
 }
 

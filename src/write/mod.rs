@@ -5,7 +5,8 @@
 //! 3. the [`router`]: time to shard group (made when missing), hash to shard, one batch per shard
 //! 4. the batches go to the owners of the shards, all at once, and come back durable
 //! 5. what was dropped is told in the words of the lowest line
-//! 6. who wants to know of what was stored is told: late points ([`late`]), copies ([`tap`])
+//! 6. who wants to know of what was stored is told: late points ([`late`]), copies ([`tap`]); what was refused is kept by
+//!    whoever knows its sender ([`rejects`])
 //!
 //! Points that never were lines ([`Points`]) enter at step 3.
 //!
@@ -17,6 +18,8 @@ pub mod early;
 pub mod error;
 pub mod late;
 pub mod local_cores;
+pub mod refused;
+pub mod rejects;
 pub mod replicas;
 pub mod router;
 pub mod tap;
@@ -36,12 +39,14 @@ pub use early::Early;
 pub use error::WriteError;
 pub use late::Late;
 pub use local_cores::LocalCores;
+pub use rejects::{Rejects, Senders};
 pub use replicas::Replicas;
 pub use router::Routed;
 pub use tap::Taps;
 
 use crate::line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
 use crate::meta::{Data, MetaError};
+use crate::runtime::settled::settled;
 use router::{Drops, Router};
 use turns::Turns;
 
@@ -137,12 +142,14 @@ pub struct Writer<B> {
     has_told_of_encoding: Cell<bool>,
     pub late: Late,
     pub taps: Taps,
+    pub rejects: Rejects,
 }
 
 impl<B: Backend> Writer<B> {
     pub fn new(backend: B) -> Self {
-        let (spare, turns, has_told_of_cut, has_told_of_encoding, late, taps) = Default::default();
-        Self { backend, spare, turns, has_told_of_cut, has_told_of_encoding, late, taps }
+        let (spare, turns, has_told_of_cut, has_told_of_encoding) = Default::default();
+        let (late, taps, rejects) = Default::default();
+        Self { backend, spare, turns, has_told_of_cut, has_told_of_encoding, late, taps, rejects }
     }
 
     pub fn backend(&self) -> &B {
@@ -182,7 +189,7 @@ impl<B: Backend> Writer<B> {
         points: &Points,
         router: &mut Router,
     ) -> Result<Written, WriteError> {
-        router.begin(self.policy(request)?, request.now);
+        router.begin(self.policy(request)?, settled(request.now));
         let mut at = 0;
         self.read_to_end(request, router, |router| points.step(&mut at, router, SLICE_POINTS)).await?;
         answer(router.points(), &router.drops, None)
@@ -214,7 +221,7 @@ impl<B: Backend> Writer<B> {
         spare: &mut Spare,
     ) -> Result<Written, WriteError> {
         let Spare { scratch, router } = spare;
-        router.begin(self.policy(request)?, request.now);
+        router.begin(self.policy(request)?, settled(request.now));
         let mut parser = Parser::new(request.options(), std::mem::take(scratch));
         self.read_to_end(request, router, |router| parser.step(body, router, SLICE_BYTES)).await?;
         let errors;

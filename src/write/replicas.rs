@@ -2,22 +2,24 @@
 //!
 //! 1. What this node alone has goes to its cores, as on a single node.
 //! 2. Rows of wrong types are left out ([`types`](super::types)).
-//! 3. Every owner gets its batches at once, each in a task of its own, so that nobody's delay is another's.
-//! 4. The client is answered when each batch is with as many owners as asked, or as soon as one of them can't be any more.
+//! 3. They get their version: from now on it is known what is on its way to whom, and what nodes lack (`cores/under_way.rs`).
+//! 4. Every owner gets its batches at once, each in a task of its own, so that nobody's delay is another's.
+//! 5. The client is answered when each batch is with as many owners as asked, or as soon as one of them can't be any more.
 //!    The tasks go on.
-//! 5. What an owner did not take is kept for it: its task makes a hint of it. Whatever the client was told, the owners that
+//! 6. What an owner did not take is kept for it: its task makes a hint of it. Whatever the client was told, the owners that
 //!    took a batch keep it, and the others get it.
 //!
 //! Owners that only join or leave get every write and count for no level.
 
 use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hashbrown::HashMap;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wait::Signal;
 use tidemark_engine::wal::Entry;
@@ -28,8 +30,8 @@ use super::{Backend, Consistency, LocalCores, Routed, WriteError};
 use crate::cluster::hints::{Hints, PROCESSOR};
 use crate::cluster::writes::{Taken, fields_from, put_batch, put_fields, taken_from};
 use crate::cluster::{Call, NodeState, Nodes};
-use crate::cores::{Cores, CounterValues, TaggedStats};
-use crate::meta::{Data, MetaError, OwnerState};
+use crate::cores::{Cores, CounterValues, GapClocks, TaggedStats, UnderWay};
+use crate::meta::{Data, MetaError};
 use crate::runtime::{Priority, Runtime};
 
 /// Bytes that may wait for one node; what is more becomes a hint at once. As much as between two cores.
@@ -38,8 +40,16 @@ const NODE_BYTES_MAX: u64 = 32 << 20;
 /// A node that is silent for longer gets no shards of new groups: longer than a restart takes.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Another node decides the types of new fields when the one that does is silent for longer.
+/// Another node decides the types of new fields when the one that does is silent for longer, and at once when it has ended.
 const REGISTRAR_SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// Who decides types is asked again when it has not answered for so long, and when it could not so soon.
+const DECISION_MAX: Duration = Duration::from_secs(2);
+const DECISION_PAUSE: Duration = Duration::from_millis(20);
+
+/// How long this node's catalogue may be behind that of an owner, and between two looks at it.
+const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
+const CATALOGUE_LOOKS: Duration = Duration::from_millis(5);
 
 /// At [`Consistency::Any`] a hint is made for whoever takes longer than this, and than so many times what it usually does.
 const PATIENCE_MIN: Duration = Duration::from_millis(50);
@@ -47,6 +57,9 @@ const PATIENCE_REPLIES: u64 = 8;
 
 /// This node's own part in a write.
 pub trait Local: Backend + Clone + 'static {
+    /// Where is noted what goes to other nodes.
+    fn under_way(&self) -> &UnderWay;
+
     /// This core's copy of the types; `None`: it is starting or ending.
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>>;
 
@@ -65,9 +78,10 @@ pub trait Local: Backend + Clone + 'static {
     /// Decides as the group's registrar.
     async fn register_fields(
         &self,
+        nodes: &dyn Nodes,
         group: ShardGroupId,
         asked: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, tidemark_engine::Error>;
+    ) -> Result<Vec<FieldDefinition>, String>;
 }
 
 /// One core's way to the owners of any shard. Cheap to clone; a cluster of one until [`join`](Self::join).
@@ -85,7 +99,7 @@ pub struct Others {
     /// How long owners may take.
     pub write_timeout: Duration,
     /// What waits for each node.
-    pub waiting: RefCell<HashMap<NodeId, Pool>>,
+    pub waiting: RefCell<BTreeMap<NodeId, Pool>>,
 }
 
 impl Others {
@@ -117,9 +131,45 @@ impl<L: Local> Replicas<L> {
     }
 
     fn silent_for(&self, others: &Others, time: Duration) -> Vec<NodeId> {
+        self.others_that(others, |node| others.nodes.silence(node) >= time)
+    }
+
+    fn others_that(&self, others: &Others, are_so: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let data = self.local.catalogue();
         let nodes = data.nodes.iter().map(|node| node.id).filter(|node| *node != others.nodes.this());
-        nodes.filter(|node| others.nodes.silence(*node) >= time).collect()
+        nodes.filter(|node| are_so(*node)).collect()
+    }
+
+    /// By node, the least clock of what is kept for it. `None`: that is not known yet.
+    pub fn hinted(&self) -> Option<Vec<(NodeId, u64)>> {
+        self.others.get()?.hints.oldest()
+    }
+
+    /// What nodes lack that is not kept for them any more.
+    pub fn gaps(&self) -> GapClocks {
+        self.others.get().map_or_else(GapClocks::default, |others| others.hints.gaps())
+    }
+
+    /// Keeps the bytes of batches for all other owners of their shards.
+    pub async fn keep_for_others(
+        &self,
+        writes: &[(ShardRef, Vec<u8>)],
+    ) -> Result<(), tidemark_engine::Error> {
+        let Some(others) = self.others.get() else { return Ok(()) };
+        let data = self.local.catalogue();
+        let mut by_node: BTreeMap<NodeId, Vec<Entry<'_>>> = BTreeMap::new();
+        for (ShardRef { shard, group }, batch) in writes {
+            let owners = data.live_group(*group).and_then(|group| group.shard(*shard));
+            let owners = owners.into_iter().flat_map(|shard| &shard.owners);
+            for owner in owners.filter(|owner| owner.node != others.nodes.this()) {
+                let entry = Entry::Write { shard: *shard, group: *group, batch };
+                by_node.entry(owner.node).or_default().push(entry);
+            }
+        }
+        for (node, entries) in by_node {
+            others.hints.keep(node, &entries).await?;
+        }
+        Ok(())
     }
 
     /// What is kept for other nodes, under tags.
@@ -153,8 +203,10 @@ impl<L: Local> Replicas<L> {
         };
         let mut results = Vec::with_capacity(batches.len());
         let (mut sent, mut positions) = (Vec::new(), Vec::new());
+        let end_ns = others.runtime.monotonic_ns() + others.write_timeout.as_nanos() as u64;
+        let registrars = Registrars { replicas: self, others, end_ns };
         for (at, mut routed) in batches.into_iter().enumerate() {
-            let checked = types::check(&mut routed, &types, &(self, others)).await;
+            let checked = types::check(&mut routed, &types, &registrars).await;
             if checked.is_ok() && routed.write.batch.row_count() > 0 {
                 sent.push(routed);
                 positions.push(at);
@@ -162,13 +214,17 @@ impl<L: Local> Replicas<L> {
             results.push(checked);
         }
         let _ = others.runtime.timeout(others.write_timeout, others.hints.room()).await;
+        let version = self.local.version();
+        sent.iter_mut().for_each(|routed| routed.write.batch.set_version(version));
         let round = Rc::new(Round::new(sent, consistency));
         for (node, batches) in round.by_node() {
             let (replicas, round) = (self.clone(), Rc::clone(&round));
+            let on_its_way = self.local.under_way().begin(node, version);
             others.runtime.spawn(Priority::Ingest, async move {
                 if let Some(others) = replicas.others.get() {
                     replicas.deliver(others, &round, node, batches).await;
                 }
+                drop(on_its_way);
             });
         }
         let decided = round.changed.until(|| round.is_decided());
@@ -186,7 +242,7 @@ impl<L: Local> Replicas<L> {
         let is_local = node == others.nodes.this();
         let refused = match is_local {
             true => self.store(round, node, &batches).await,
-            false => ask(others, round, node, &batches).await,
+            false => self.ask(others, round, node, &batches).await,
         };
         // Where nobody else has it the client hears of the refusal, and nothing is missing anywhere.
         let kept: Vec<usize> = refused
@@ -212,6 +268,40 @@ impl<L: Local> Replicas<L> {
         }
     }
 
+    /// Sends another node its batches; what it did not take. Where it knows of newer owners, it is asked again when this node does.
+    async fn ask(
+        &self,
+        others: &Others,
+        round: &Round,
+        node: NodeId,
+        batches: &[usize],
+    ) -> Vec<(usize, WriteError)> {
+        let asked = batches.iter().map(|at| (*at, round.batches[*at].shard().epoch)).collect();
+        let mut refused = ask(others, round, node, asked).await;
+        let Some(newest) = refused.iter().filter_map(|(_, refusal)| refusal.moved()).max() else {
+            return refused.into_iter().map(|(at, refusal)| (at, refusal.into())).collect();
+        };
+        let runtime = &others.runtime;
+        let end_ns = runtime.monotonic_ns() + CATALOGUE_WAIT_MAX.as_nanos() as u64;
+        while self.local.catalogue().index < newest && runtime.monotonic_ns() < end_ns {
+            runtime.sleep(CATALOGUE_LOOKS).await;
+        }
+        let data = self.local.catalogue();
+        let epoch = |at: usize| {
+            let ShardWrite { shard, group, .. } = &round.batches[at].write;
+            let shard = data.live_group(*group)?.shard(*shard)?;
+            shard.is_on(node).then_some(shard.epoch)
+        };
+        let again: Vec<(usize, u64)> = refused
+            .extract_if(.., |(at, refusal)| refusal.moved().is_some() && epoch(*at).is_some())
+            .filter_map(|(at, _)| Some((at, epoch(at)?)))
+            .collect();
+        if !again.is_empty() {
+            refused.extend(ask(others, round, node, again).await);
+        }
+        refused.into_iter().map(|(at, refusal)| (at, refusal.into())).collect()
+    }
+
     /// Writes to this node's cores; what they refused.
     async fn store(&self, round: &Round, node: NodeId, batches: &[usize]) -> Vec<(usize, WriteError)> {
         let own = batches.iter().map(|at| round.batches[*at].copy()).collect();
@@ -226,19 +316,50 @@ impl<L: Local> Replicas<L> {
     }
 }
 
-/// Sends another node its batches; what it did not take.
-async fn ask(others: &Others, round: &Round, node: NodeId, batches: &[usize]) -> Vec<(usize, WriteError)> {
-    let all = |reason: String| -> Vec<(usize, WriteError)> {
-        batches.iter().map(|at| (*at, WriteError::Unreached(reason.clone()))).collect()
+/// Why another node did not take a batch.
+enum Refusal {
+    /// The shard has other owners from this index of the catalogue on.
+    Moved(u64),
+    Other(String),
+}
+
+impl Refusal {
+    fn moved(&self) -> Option<u64> {
+        match self {
+            Self::Moved(epoch) => Some(*epoch),
+            Self::Other(_) => None,
+        }
+    }
+}
+
+impl From<Refusal> for WriteError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Unreached(match refusal {
+            Refusal::Moved(_) => "the shard moves".to_owned(),
+            Refusal::Other(reason) => reason,
+        })
+    }
+}
+
+/// Sends another node batches with the epochs of their shards; what it did not take.
+async fn ask(
+    others: &Others,
+    round: &Round,
+    node: NodeId,
+    asked: Vec<(usize, u64)>,
+) -> Vec<(usize, Refusal)> {
+    let batches: Vec<usize> = asked.iter().map(|(at, _)| *at).collect();
+    let all = |reason: String| -> Vec<(usize, Refusal)> {
+        batches.iter().map(|at| (*at, Refusal::Other(reason.clone()))).collect()
     };
     let state = others.nodes.state(node);
     if state == NodeState::Silent {
         return all(format!("node {node} does not answer"));
     }
     let mut body = Vec::with_capacity(batches.iter().map(|at| round.batches[*at].bytes() + 32).sum());
-    for routed in batches.iter().map(|at| &round.batches[*at]) {
-        let ShardWrite { shard, group, batch } = &routed.write;
-        put_batch(&mut body, *shard, *group, routed.shard().epoch, batch.as_bytes());
+    for (at, epoch) in &asked {
+        let ShardWrite { shard, group, batch } = &round.batches[*at].write;
+        put_batch(&mut body, *shard, *group, *epoch, batch.as_bytes());
     }
     let Ok(_waiting) = others.waiting_for(node).try_reserve(body.len() as u64) else {
         return all(format!("too much waits for node {node}"));
@@ -253,7 +374,7 @@ async fn ask(others: &Others, round: &Round, node: NodeId, batches: &[usize]) ->
         _ => Some((&mut call).await),
     };
     if answer.is_none() {
-        let is_kept = keep(others, round, node, batches).await.is_ok();
+        let is_kept = keep(others, round, node, &batches).await.is_ok();
         if is_kept {
             batches.iter().for_each(|at| round.taken(*at, node));
         }
@@ -274,8 +395,8 @@ async fn ask(others: &Others, round: &Round, node: NodeId, batches: &[usize]) ->
     for (at, taken) in batches.iter().copied().zip(taken) {
         match taken {
             Taken::Stored | Taken::Gone => round.taken(at, node),
-            Taken::Moved(_) => refused.push((at, WriteError::Unreached("the shard moves".to_owned()))),
-            Taken::Refused(reason) => refused.push((at, WriteError::Unreached(reason))),
+            Taken::Moved(epoch) => refused.push((at, Refusal::Moved(epoch))),
+            Taken::Refused(reason) => refused.push((at, Refusal::Other(reason))),
         }
     }
     refused
@@ -341,8 +462,7 @@ impl Progress {
 impl Round {
     fn new(batches: Vec<Routed>, consistency: Consistency) -> Self {
         let progress = batches.iter().map(|routed| {
-            let owners = routed.shard().owners.iter();
-            let open = owners.filter(|owner| owner.state == OwnerState::Serving).count();
+            let open = routed.shard().serving().count();
             Progress { wanted: consistency.required(open), taken: 0, open, refusal: None }
         });
         let progress = RefCell::new(progress.collect());
@@ -350,8 +470,8 @@ impl Round {
     }
 
     /// Positions of the batches of every owner.
-    fn by_node(&self) -> HashMap<NodeId, Vec<usize>> {
-        let mut by_node: HashMap<NodeId, Vec<usize>> = HashMap::new();
+    fn by_node(&self) -> BTreeMap<NodeId, Vec<usize>> {
+        let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, routed) in self.batches.iter().enumerate() {
             for owner in &routed.shard().owners {
                 by_node.entry(owner.node).or_default().push(at);
@@ -371,8 +491,7 @@ impl Round {
     }
 
     fn note(&self, at: usize, node: NodeId, answer: impl FnOnce(&mut Progress)) {
-        let owner = self.batches[at].shard().owner(node);
-        if owner.is_some_and(|owner| owner.state == OwnerState::Serving) {
+        if self.batches[at].shard().serving().any(|serving| serving == node) {
             let mut progress = self.progress.borrow_mut();
             progress[at].open -= 1;
             answer(&mut progress[at]);
@@ -398,27 +517,56 @@ impl Round {
     }
 }
 
-/// The group's registrar, wherever it is.
-impl<L: Local> Registrar for (&Replicas<L>, &Others) {
+/// Whoever decides the types of a group's fields, wherever it is.
+struct Registrars<'a, L> {
+    replicas: &'a Replicas<L>,
+    others: &'a Others,
+    /// Until when the write waits for somebody who can.
+    end_ns: u64,
+}
+
+impl<L: Local> Registrar for Registrars<'_, L> {
     async fn decide(
         &self,
         routed: &Routed,
         asked: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let (replicas, others) = self;
+        let runtime = &self.others.runtime;
+        loop {
+            match self.ask(routed, asked.clone()).await {
+                Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.end_ns => {
+                    runtime.sleep(DECISION_PAUSE).await;
+                }
+                decided => return decided,
+            }
+        }
+    }
+}
+
+impl<L: Local> Registrars<'_, L> {
+    async fn ask(
+        &self,
+        routed: &Routed,
+        asked: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>, WriteError> {
+        let Self { replicas, others, .. } = self;
         let group = routed.group.id;
         let newest =
             || replicas.catalogue().live_group(group).map_or(routed.group.registrar, |group| group.registrar);
         let mut registrar = newest();
         let this = others.nodes.this();
-        if registrar != this && others.nodes.silence(registrar) >= REGISTRAR_SILENCE_MAX {
+        let is_gone =
+            |node| others.nodes.has_ended(node) || others.nodes.silence(node) >= REGISTRAR_SILENCE_MAX;
+        if registrar != this && is_gone(registrar) {
             // Whoever needs an answer sees to it that somebody can give one.
-            let silent = replicas.silent_for(others, REGISTRAR_SILENCE_MAX);
-            replicas.local.move_registrar(group, silent).await?;
+            replicas.local.move_registrar(group, replicas.others_that(others, is_gone)).await?;
             registrar = newest();
         }
         if registrar == this {
-            return Ok(replicas.local.register_fields(group, asked).await?);
+            let decided = replicas.local.register_fields(&*others.nodes, group, asked).await;
+            let why_not =
+                |reason| WriteError::Busy(format!("this node decides the types of new fields: {reason}"));
+            return decided.map_err(why_not);
         }
         let away = |reason: String| {
             WriteError::Busy(format!("node {registrar} decides the types of new fields: {reason}"))
@@ -427,7 +575,7 @@ impl<L: Local> Registrar for (&Replicas<L>, &Others) {
             return Err(away("it does not answer".to_owned()));
         }
         let body = put_fields(group, asked);
-        let answer = others.nodes.call(registrar, Call::RegisterFields, body, others.write_timeout).await;
+        let answer = others.nodes.call(registrar, Call::RegisterFields, body, DECISION_MAX).await;
         fields_from(&answer.map_err(|error| away(error.to_string()))?).map_err(away)
     }
 }
@@ -456,7 +604,8 @@ impl<L: Local> Backend for Replicas<L> {
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         match self.others.get() {
-            Some(others) if !batches.iter().all(|routed| routed.is_only_on(others.nodes.this())) => {
+            // Also what this node alone has: others may write to it as well.
+            Some(others) if self.local.catalogue().nodes.len() > 1 => {
                 self.replicate(others, batches, consistency).await
             }
             _ => self.local.write(batches, consistency).await,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use tidemark_engine::index::fields::FieldTypeConflict;
-use tidemark_engine::model::{BatchBuilder, NodeId};
+use tidemark_engine::model::BatchBuilder;
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
 
 use crate::line_protocol::{Flow, PASSING, Point, Refusal, Sink};
@@ -22,6 +22,9 @@ const BATCHES_MAX: usize = 1_024;
 /// Bytes of all batches after which the caller should send them. A few megabytes share a WAL record well and leave
 /// the mailboxes room for others.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// What is told of points that are older than their policy keeps any.
+pub const BEYOND_POLICY: &str = "points beyond retention policy";
 
 /// See the head of this file.
 #[derive(Default)]
@@ -98,11 +101,6 @@ pub struct Routed {
 impl Routed {
     pub fn shard(&self) -> &ShardInfo {
         &self.group.shards[self.position]
-    }
-
-    /// Whether no other node has a word in it, not even about its types.
-    pub fn is_only_on(&self, node: NodeId) -> bool {
-        self.group.registrar == node && self.shard().owners.iter().all(|owner| owner.node == node)
     }
 
     /// Once more, for another owner.
@@ -280,7 +278,7 @@ impl Sink for Router {
     fn point(&mut self, point: &Point<'_>) -> Flow {
         let timestamp = point.timestamp;
         if timestamp < self.oldest_kept {
-            self.drops.note(point.line, 1, || "points beyond retention policy".to_owned());
+            self.drops.note(point.line, 1, || BEYOND_POLICY.to_owned());
             return Flow::Continue;
         }
         let is_current =
@@ -357,7 +355,7 @@ impl Drops {
 }
 
 /// An owner's reason in InfluxDB's words.
-fn describe(reason: &DropReason) -> String {
+pub fn describe(reason: &DropReason) -> String {
     struct Conflict<'a>(&'a FieldTypeConflict);
     impl fmt::Display for Conflict<'_> {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,5 +1,6 @@
 //! The targets, each named after what it serves.
 
+mod consensus;
 mod files;
 mod nodes;
 mod texts;
@@ -12,7 +13,7 @@ pub struct Target {
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 14] = [
     Target { name: "line_protocol", run: tidemark::line_protocol::fuzz, seeds: texts::line_protocol_seeds },
     Target { name: "influxql", run: texts::influxql, seeds: texts::influxql_seeds },
     Target { name: "http1", run: wire::http1, seeds: wire::http1_seeds },
@@ -26,4 +27,5 @@ pub const TARGETS: [Target; 13] = [
     Target { name: "greeting", run: nodes::greeting, seeds: nodes::greeting_seeds },
     Target { name: "frames", run: nodes::frames, seeds: nodes::frames_seeds },
     Target { name: "calls", run: nodes::calls, seeds: nodes::calls_seeds },
+    Target { name: "raft", run: consensus::raft, seeds: consensus::raft_seeds },
 ];

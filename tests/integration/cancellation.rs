@@ -100,6 +100,8 @@ fn is_idle(node: &Node) -> bool {
 
 fn check(node: &Node, phase: &str, statement: &str, how: End) {
     let client = node.client();
+    let timeouts = || node.log().matches("it took too long").count();
+    let timeouts_before = timeouts();
     let mut stream = TcpStream::connect(&client.address).expect("connects");
     let body = format!("q={}", encode(statement));
     write!(
@@ -109,21 +111,20 @@ fn check(node: &Node, phase: &str, statement: &str, how: End) {
         body.len()
     )
     .expect("sent");
-    let mut ids = Vec::new();
-    wait_until(&format!("{phase}: the query is listed"), || {
-        ids = running(&client);
-        !ids.is_empty()
-    });
-    match how {
-        End::Kill => {
-            std::thread::sleep(INTO_THE_PHASE);
-            client.query("", &format!("KILL QUERY {}", ids[0]));
+    if how == End::Timeout {
+        // On a busy machine that may be before anybody sees it listed.
+        wait_until(&format!("{phase}: its time is over"), || timeouts() > timeouts_before);
+    } else {
+        let mut ids = Vec::new();
+        wait_until(&format!("{phase}: the query is listed"), || {
+            ids = running(&client);
+            !ids.is_empty()
+        });
+        std::thread::sleep(INTO_THE_PHASE);
+        match how {
+            End::Kill => drop(client.query("", &format!("KILL QUERY {}", ids[0]))),
+            _ => drop(stream),
         }
-        End::ClientGone => {
-            std::thread::sleep(INTO_THE_PHASE);
-            drop(stream);
-        }
-        End::Timeout => {}
     }
     wait_until(&format!("{phase}, {how:?}: the query is gone"), || running(&client).is_empty());
     wait_until(&format!("{phase}, {how:?}: no core goes on with it"), || is_idle(node));
@@ -147,7 +148,7 @@ fn queries_whose_client_is_gone_end_in_every_phase_on_every_core() {
 
 #[test]
 fn queries_whose_time_is_over_end_in_every_phase_on_every_core() {
-    let node = prepared("[coordinator]\nquery-timeout = \"1s\"\n");
+    let node = prepared("[coordinator]\nquery-timeout = \"1s\"\nlog-timedout-queries = true\n");
     for (phase, statement) in statements() {
         check(&node, phase, &statement, End::Timeout);
     }

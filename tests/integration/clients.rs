@@ -17,8 +17,9 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use crate::support::{Client, Node, encode};
+use crate::support::{Client, Node, encode, wait_until};
 
 #[derive(Default)]
 struct Case {
@@ -217,18 +218,20 @@ fn debug_requests_count_by_user_and_address() {
     let node = Node::start("[engine]\ncores = 2\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    let counting = {
-        let client = client.clone();
-        std::thread::spawn(move || client.request("GET", "/debug/requests?seconds=2", &[], b"").body)
-    };
-    std::thread::sleep(std::time::Duration::from_millis(700));
-    for _ in 0..8 {
-        assert_eq!(client.write("db=db&u=me&p=x", "m v=1 1\n").status, 204);
-    }
-    client.query("db", "SELECT * FROM m");
-    let counts = counting.join().expect("no panic");
-    assert_eq!(
-        counts.trim_end(),
-        r#"{"127.0.0.1":{"writes":0,"queries":1},"me:127.0.0.1":{"writes":8,"queries":0}}"#
-    );
+    let mut seconds = 1;
+    // On a busy machine the requests may come before the counting or behind it: then it is tried again, with more time.
+    wait_until("all requests are counted", || {
+        let path = format!("/debug/requests?seconds={seconds}");
+        seconds *= 2;
+        std::thread::scope(|scope| {
+            let counting = scope.spawn(|| client.request("GET", &path, &[], b"").body);
+            std::thread::sleep(Duration::from_millis(250 * seconds));
+            for _ in 0..8 {
+                assert_eq!(client.write("db=db&u=me&p=x", "m v=1 1\n").status, 204);
+            }
+            client.query("db", "SELECT * FROM m");
+            let wanted = r#"{"127.0.0.1":{"writes":0,"queries":1},"me:127.0.0.1":{"writes":8,"queries":0}}"#;
+            counting.join().expect("no panic").trim_end() == wanted
+        })
+    });
 }

@@ -2,14 +2,25 @@
 
 use std::time::Duration;
 
-use crate::support::{Node, wait_until};
+use crate::kill::seed;
+use crate::oracle::Random;
+use crate::support::{Load, Node, free_port, load, wait_until};
 
 const COUNT: &str = "SELECT count(v), sum(u) FROM m";
 
-fn three_nodes() -> [Node; 3] {
+pub fn three_nodes() -> [Node; 3] {
     let first = Node::start_member("");
     let member = first.bind_address.clone();
-    [first, Node::start_member(&member), Node::start_member(&member)]
+    let nodes = [first, Node::start_member(&member), Node::start_member(&member)];
+    have_caught_up(&nodes);
+    nodes
+}
+
+fn have_caught_up(nodes: &[Node; 3]) {
+    for node in nodes {
+        let is_whole = || node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6;
+        wait_until("all have caught up", is_whole);
+    }
 }
 
 /// Points of twenty series, so that all shards have some.
@@ -40,6 +51,8 @@ fn three_nodes_answer_alike_while_one_is_gone_and_when_it_is_back() {
 
     second.kill();
     all_have(&[&first, &third], 2_000);
+    let servers = || third.client().query("", "SHOW SERVERS");
+    wait_until("it is listed as silent", || servers().matches("\"silent for ").count() == 2);
     assert_eq!(write(&first, "one", &lines(100)), 204);
     let refused = write(&third, "all", &lines(200));
     assert_eq!(refused, 503, "an owner is gone");
@@ -55,6 +68,90 @@ fn three_nodes_answer_alike_while_one_is_gone_and_when_it_is_back() {
     let took = wait_until("the node that was away has all points", is_back);
     assert!(took < Duration::from_secs(20), "{took:?}");
     all_have(&[&first, &second, &third], 6_000);
+    wait_until("all are listed as up", || servers().matches("\"up\"").count() == 6);
+    assert_eq!(servers().matches("\"leader\"").count(), 1, "{}", servers());
+}
+
+/// What is asked of one node and of three.
+const QUESTIONS: [&str; 24] = [
+    "SELECT count(f), mean(f), sum(i), min(f), max(i), spread(f) FROM m",
+    "SELECT count(s), count(b), count(distinct(s)) FROM m",
+    "SELECT mean(f), stddev(f), median(f), mode(i), percentile(f, 90) FROM m GROUP BY time(1h) fill(previous)",
+    "SELECT first(f), last(i) FROM m GROUP BY h",
+    "SELECT last(f), s FROM m GROUP BY h",
+    "SELECT top(f, h, 5) FROM m",
+    "SELECT bottom(i, 7) FROM m",
+    "SELECT * FROM m LIMIT 50 OFFSET 20",
+    "SELECT f FROM m WHERE h = 'h7' ORDER BY time DESC LIMIT 30",
+    "SELECT f, i FROM m WHERE f > 990 AND b = true",
+    "SELECT derivative(mean(f), 1m) FROM m GROUP BY time(30m), h LIMIT 3 SLIMIT 2 SOFFSET 1",
+    "SELECT moving_average(max(f), 3), cumulative_sum(max(f)) FROM m GROUP BY time(2h)",
+    "SELECT max(a) FROM (SELECT mean(f) AS a FROM m GROUP BY h)",
+    "SELECT count(f) + sum(i) FROM m, other GROUP BY r",
+    "SELECT integral(f) FROM m WHERE h =~ /h1./ GROUP BY h",
+    "SHOW MEASUREMENTS",
+    "SHOW SERIES LIMIT 30",
+    "SHOW FIELD KEYS",
+    "SHOW TAG KEYS",
+    "SHOW TAG VALUES WITH KEY IN (h, r)",
+    "SHOW SERIES CARDINALITY",
+    "SHOW MEASUREMENT EXACT CARDINALITY",
+    "SHOW TAG VALUES EXACT CARDINALITY WITH KEY = h",
+    "SHOW RETENTION POLICIES ON e",
+];
+
+/// Some weeks of twenty series with all types of fields.
+fn mixed_lines() -> String {
+    let line = |at: u64| {
+        let (host, time) = (at % 20, 1_600_000_000 + at * 1_200);
+        format!(
+            "m,h=h{host},r=r{} f={}.25,i={}i,s=\"text {}\",b={} {time}\nother,r=r{host} f={at} {time}\n",
+            host % 3,
+            at * 7_919 % 1_000,
+            at * 104_729 % 1_000,
+            at % 5,
+            at.is_multiple_of(2)
+        )
+    };
+    (0..2_000).map(line).collect()
+}
+
+/// The rows of all answers. For a moment after a node has died, others cannot say that they have its last writes.
+fn answers(node: &Node) -> Vec<String> {
+    let answers = QUESTIONS.iter().map(|question| node.client().query("d", question));
+    answers.map(|answer| answer.replace(MAY_LACK_ROWS, "")).collect()
+}
+
+/// What an answer says beside its rows when every node that has them was away or lacks last writes.
+pub const MAY_LACK_ROWS: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"rows written in the last moments may be \
+    missing: no node that holds them has caught up yet\"}]";
+
+#[test]
+fn three_nodes_answer_as_one_whoever_of_them_is_gone() {
+    let alone = Node::start("[engine]\ncores = 1");
+    let mut nodes = three_nodes();
+    for (node, copies) in [(&alone, 1), (&nodes[0], 2)] {
+        node.client().query("", &format!("CREATE DATABASE d WITH REPLICATION {copies}"));
+        node.client().query("", "CREATE DATABASE e WITH REPLICATION 1");
+        assert_eq!(write(node, "all", &mixed_lines()), 204);
+    }
+    let expected = answers(&alone);
+    assert!(expected.iter().all(|answer| answer.contains("\"series\"")), "{expected:#?}");
+    let check = |node: &Node, when: &str| {
+        for ((question, expected), found) in QUESTIONS.iter().zip(&expected).zip(answers(node)) {
+            assert_eq!(found, *expected, "{when}: {question}");
+        }
+    };
+    nodes.iter().for_each(|node| check(node, "all are there"));
+    for gone in 0..3 {
+        nodes[gone].kill();
+        for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != gone) {
+            check(node, &format!("node {} is gone, node {} answers", gone + 1, at + 1));
+        }
+        nodes[gone].start_again();
+        check(&nodes[gone], "it is back");
+        have_caught_up(&nodes);
+    }
 }
 
 #[test]
@@ -69,7 +166,7 @@ fn a_statement_on_one_node_holds_on_the_next_and_survives_its_leader() {
         second.client().query("", "CREATE DATABASE e");
         second.client().query("", "SHOW DATABASES").contains("[\"e\"]")
     });
-    assert!(third.client().query("", "SHOW DATABASES").contains("[\"e\"]"));
+    wait_until("the third hears of it", || third.client().query("", "SHOW DATABASES").contains("[\"e\"]"));
     first.start_again();
     wait_until("it learns what was decided", || {
         first.client().query("", "SHOW DATABASES").contains("[\"e\"]")
@@ -85,4 +182,61 @@ fn a_node_that_joins_without_a_port_for_the_others_does_not_start() {
         refused.contains(&format!("a node that joins others needs its port for them: {address}")),
         "{refused}"
     );
+}
+
+#[test]
+fn two_of_three_go_on_after_all_were_killed_and_one_may_have_moved() {
+    let mut nodes = three_nodes();
+    nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 3");
+    assert_eq!(write(&nodes[2], "all", &lines(0)), 204);
+    // All of them vote by then.
+    std::thread::sleep(Duration::from_secs(3));
+    nodes.iter_mut().for_each(Node::kill);
+    nodes[2].bind_address = format!("127.0.0.1:{}", free_port());
+    nodes[0].start_again();
+    nodes[2].start_again();
+    wait_until("they write together", || write(&nodes[2], "quorum", &lines(100)) == 204);
+    wait_until("they decide together", || {
+        !nodes[0].client().query("", "CREATE DATABASE e").contains("error")
+    });
+    all_have(&[&nodes[0], &nodes[2]], 4_000);
+    nodes[1].start_again();
+    all_have(&[&nodes[1]], 4_000);
+}
+
+#[test]
+fn what_is_deleted_while_a_node_is_away_is_not_there_when_it_is_back() {
+    let [first, mut second, third] = three_nodes();
+    first.client().query("", "CREATE DATABASE d WITH REPLICATION 3");
+    first.client().query("", "CREATE DATABASE gone WITH REPLICATION 3");
+    assert_eq!(write(&first, "all", &lines(0)), 204);
+    std::thread::sleep(Duration::from_secs(3));
+    second.kill();
+    third.client().query("d", "DELETE FROM m WHERE h = 'h3'");
+    third.client().query("", "DROP DATABASE gone");
+    all_have(&[&first, &third], 1_900);
+    second.start_again();
+    all_have(&[&second], 1_900);
+    assert!(!second.client().query("", "SHOW DATABASES").contains("gone"));
+}
+
+#[test]
+fn nothing_acknowledged_at_quorum_is_lost_when_nodes_are_killed_in_turn() {
+    let seed = seed("TIDEMARK_KILL_SEED");
+    let (mut random, mut nodes) = (Random::new(seed), three_nodes());
+    nodes[0].client().query("", "CREATE DATABASE db WITH REPLICATION 3");
+    let clients = nodes.each_ref().map(Node::client);
+    let mut load = Load::new(seed).of_a_cluster();
+    load.run_on(&clients, || {
+        for node in &mut nodes {
+            std::thread::sleep(Duration::from_millis(random.below(1_000)));
+            node.kill();
+            std::thread::sleep(Duration::from_millis(random.below(1_500)));
+            node.start_again();
+        }
+    });
+    let stored = || clients.each_ref().map(load::read_all);
+    wait_until("all copies are equal", || stored().windows(2).all(|pair| pair[0] == pair[1]));
+    clients.iter().for_each(|client| load.check(client, &format!("nodes were killed, seed {seed}")));
+    assert!(load.acknowledged() > 10, "{} batches are no load", load.acknowledged());
 }

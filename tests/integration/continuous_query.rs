@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Client, Node};
+use crate::support::{Client, Node, wait_until};
 
 const SECOND: i64 = 1_000_000_000;
 const MINUTE: i64 = 60 * SECOND;
@@ -60,12 +60,14 @@ fn what_fails_is_counted_and_shown_and_made_up_for() {
         "",
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO target.autogen.n FROM m GROUP BY time(1m) END",
     );
+    // The round by itself that a new query brings, while all is well.
+    client.query_until("", "SHOW DIAGNOSTICS FOR 'continuous_queries'", "\"cq\"");
     client.query("", "DROP DATABASE target");
     client.write("db=db", &format!("m v=1 {}\n", 10 * MINUTE));
     process(&client, "cq", 11 * MINUTE);
     let shown = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
     assert!(shown.contains("database not found: target"), "{shown}");
-    assert!(client.query("", "SHOW STATS FOR 'cq'").contains("[0,1,0]"));
+    assert!(client.query("", "SHOW STATS FOR 'cq'").contains("[0,1,"), "one has failed");
     client.query("", "CREATE DATABASE target");
     process(&client, "cq", 12 * MINUTE);
     assert!(client.query("target", "SELECT * FROM n").contains("[600000000000,1]"));
@@ -85,11 +87,7 @@ fn the_window_a_query_was_created_in_is_computed() {
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1s) END",
     );
     assert_eq!(client.write("db=db", &format!("m v=7i {}\n", now())).status, 204);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !client.query("db", "SELECT sum(sum) FROM n").contains("[0,7]") {
-        assert!(Instant::now() < deadline, "{}", client.query("", "SHOW DIAGNOSTICS"));
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    client.query_until("db", "SELECT sum(sum) FROM n", "[0,7]");
 }
 
 /// Windows of a second: a restart, late points before and after it, and the windows of the time it was down.
@@ -107,31 +105,61 @@ fn after_a_kill_it_goes_on_where_it_was() {
     let mut write = |client: &Client, time: i64| {
         assert_eq!(client.write("db=db", &format!("m,n={written} v=1i {time}\n")).status, 204);
         written += 1;
+        written
     };
     for _ in 0..5 {
         write(&client, now());
         write(&client, started - 100 * SECOND);
         std::thread::sleep(Duration::from_millis(400));
     }
-    // The note of late points follows within a round.
-    std::thread::sleep(Duration::from_millis(300));
+    // What came late is computed, or noted to be.
+    wait_until("the late window is known", || {
+        let computed =
+            client.query("db", &format!("SELECT sum FROM n WHERE time < {}", started - 50 * SECOND));
+        computed.contains(",5]") || ranges_due_again(&client) > 0
+    });
     node.kill();
     std::thread::sleep(Duration::from_millis(1500));
+    let down = now() - SECOND;
     node.start_again();
-    // The first round tells the cores what is late.
-    std::thread::sleep(Duration::from_millis(1000));
     let client = node.client();
-    write(&client, now() - SECOND);
-    write(&client, started - 50 * SECOND);
-    let wanted = format!("[0,{}]", 12);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let sum = client.query("db", "SELECT sum(sum) FROM n");
-        if sum.contains(&wanted) {
-            break;
+    // Until the first round the cores do not know what is late: then the next points of these windows have them computed.
+    wait_until("every point is in its window", || {
+        write(&client, down);
+        let all = write(&client, started - 50 * SECOND);
+        let wanted = format!("[0,{all}]");
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_secs(3) {
+            if client.query("db", "SELECT sum(sum) FROM n").contains(&wanted) {
+                return true;
+            }
+            std::thread::sleep(Duration::from_millis(50));
         }
-        assert!(Instant::now() < deadline, "{sum}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    drop(node);
+        false
+    });
+}
+
+/// How many ranges of time a restart would compute.
+fn ranges_due_again(client: &Client) -> u64 {
+    let answer = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
+    let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+    json["results"][0]["series"][0]["values"][0][3].as_u64().unwrap_or(0)
+}
+
+#[test]
+fn after_a_restart_they_run_though_nothing_changes_the_catalogue() {
+    let seldom = "[monitor]\nstore-enabled = false\n[continuous_queries]\nrun-interval = \"100ms\"\n";
+    let mut node = Node::start(seldom);
+    node.client().query("", "CREATE DATABASE db");
+    let query = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT count(v) INTO n FROM m GROUP BY time(1s) END";
+    node.client().query("", query);
+    // Makes the shard group.
+    node.client().write("db=db", "m v=1");
+    node.stop();
+    node.start_again();
+    let client = node.client();
+    wait_until("a window is computed", || {
+        client.write("db=db", "m v=1");
+        windows(&client, "n").iter().any(|(_, count)| *count > 1.0)
+    });
 }

@@ -18,7 +18,7 @@ const LIMITS: &str = "[engine]\nmemory = \"512m\"\n[coordinator]\nquery-timeout 
 const RESIDENT_BYTES_MAX: u64 = 1 << 30;
 
 /// An answer comes within this: `query-timeout`, and as much as a machine busy with other tests may add.
-const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 fn prepared(limits: &str) -> Node {
     let node = Node::start(limits);

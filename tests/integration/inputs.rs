@@ -2,22 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
-use std::time::{Duration, Instant};
 
-use crate::support::{Client, Node, free_port};
-
-/// Waits until a query answers what is wanted.
-fn wait_for(client: &Client, database: &str, statement: &str, wanted: &str) {
-    let started = Instant::now();
-    loop {
-        let got = client.query(database, statement);
-        if got.contains(wanted) {
-            return;
-        }
-        assert!(started.elapsed() < Duration::from_secs(20), "{got}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
+use crate::support::{Client, Node, free_port, wait_until};
 
 fn send(port: u16, text: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
@@ -42,18 +28,17 @@ fn graphite_lines_come_by_tcp_and_udp() {
         tcp,
         "servers.a.cpu.load 1.5 1500000000\nbad\nother.x 2 1500000000.5\nservers.b.cpu.load NaN 1500000000\n",
     );
-    wait_for(
-        &client,
+    client.query_until(
         "g",
         "SELECT * FROM \"cpu.load\"",
         r#""columns":["time","dc","host","value"],"values":[[1500000000000000000,"x","a",1.5]]"#,
     );
-    wait_for(&client, "g", "SELECT * FROM \"other.x\"", r#"[[1500000000500000000,"x",2]]"#);
+    client.query_until("g", "SELECT * FROM \"other.x\"", r#"[[1500000000500000000,"x",2]]"#);
     let stats = client.query("", "SHOW STATS FOR 'graphite'");
     assert!(stats.contains("\"pointsParseFail\"") && stats.contains("\"proto\":\"udp\""), "{stats}");
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
     socket.send_to(b"a.b 7 1500000000", ("127.0.0.1", udp)).expect("sent");
-    wait_for(&client, "u", "SELECT * FROM \"a.b\"", "[[1500000000000000000,7]]");
+    client.query_until("u", "SELECT * FROM \"a.b\"", "[[1500000000000000000,7]]");
 }
 
 #[test]
@@ -67,7 +52,7 @@ fn opentsdb_puts_come_as_lines_and_as_json_on_one_port() {
         send(port, "put sys.cpu 1500000000 1.5 host=a\nput sys.cpu 15 1\nversion\n"),
         "InfluxDB TSDB proxy"
     );
-    wait_for(&client, "o", "SELECT * FROM \"sys.cpu\"", r#"[[1500000000000000000,"a",1.5]]"#);
+    client.query_until("o", "SELECT * FROM \"sys.cpu\"", r#"[[1500000000000000000,"a",1.5]]"#);
     let http = Client { address: format!("127.0.0.1:{port}") };
     let put = |path: &str, body: &str| http.request("POST", path, &[], body.as_bytes()).status;
     let point = r#"{"metric":"m","timestamp":1500000000123,"value":2,"tags":{"host":"b"}}"#;
@@ -79,7 +64,7 @@ fn opentsdb_puts_come_as_lines_and_as_json_on_one_port() {
     assert_eq!(put("/api/metadata/put", "{}"), 204);
     assert_eq!(put("/other", ""), 404);
     assert_eq!(http.request("GET", "/api/put", &[], b"").status, 405);
-    wait_for(&client, "o", "SELECT * FROM m", r#"[[1500000000123000000,"b",2]]"#);
+    client.query_until("o", "SELECT * FROM m", r#"[[1500000000123000000,"b",2]]"#);
     let stats = client.query("", "SHOW STATS FOR 'opentsdb'");
     assert!(stats.contains("tlBadTime"), "{stats}");
 }
@@ -91,7 +76,7 @@ fn a_put_over_http_is_answered_when_it_is_durable() {
     let mut node = Node::start(&format!(
         "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"o\"\nbatch-timeout = \"1h\"\n"
     ));
-    wait_for(&node.client(), "", "SHOW DATABASES", "[\"o\"]");
+    node.client().query_until("", "SHOW DATABASES", "[\"o\"]");
     let http = Client { address: format!("127.0.0.1:{port}") };
     let point = |metric: &str, value: &str| {
         format!(
@@ -147,27 +132,24 @@ fn collectd_datagrams_come_as_the_listener_asks_for_them() {
         socket.send_to(&bytes(&datagram), ("127.0.0.1", port)).expect("sent");
     }
     // Of 143 bytes one value is dropped and one datagram is bad; there are no points.
-    wait_for(&client, "", "SHOW STATS FOR 'collectd'", r#""values":[[0,0,143,1,1,0,0,0]]"#);
+    client.query_until("", "SHOW STATS FOR 'collectd'", r#""values":[[0,0,143,1,1,0,0,0]]"#);
     socket.send_to(&bytes(&format!("02000029{rest}{plain}")), ("127.0.0.1", port)).expect("sent");
-    wait_for(&client, "collectd", "SELECT * FROM load_v", r#"[[1500000000000000000,"h","load",1.5]]"#);
+    client.query_until("collectd", "SELECT * FROM load_v", r#"[[1500000000000000000,"h","load",1.5]]"#);
     // Who may send is asked again, once a second at most, when the file has changed.
-    let bad = || {
+    let (refused, points) = (4, 5);
+    let count = |at: usize| -> u64 {
         let stats = client.query("", "SHOW STATS FOR 'collectd'");
-        stats.split_once("\"values\":[[").expect("values").1.split(',').nth(4).map(str::to_owned)
+        let values = stats.split_once("\"values\":[[").expect("values").1;
+        values.split(',').nth(at).and_then(|value| value.parse().ok()).expect("a number")
     };
-    let (mut before, deadline) = (bad(), Instant::now() + Duration::from_secs(20));
-    for users in ["bob: bu1lder\n", "alice: w0nderl4nd\n"] {
+    for (users, is_known) in [("bob: bu1lder\n", false), ("alice: w0nderl4nd\n", true)] {
         file("users", users);
-        loop {
-            assert!(Instant::now() < deadline, "{users} is not noticed");
+        wait_until("the users are those of the file", || {
+            let before = [refused, points].map(count);
             socket.send_to(&bytes(&format!("02000029{rest}{plain}")), ("127.0.0.1", port)).expect("sent");
-            std::thread::sleep(Duration::from_millis(200));
-            let now = bad();
-            if (now == before) == users.starts_with("alice") {
-                break;
-            }
-            before = now;
-        }
+            wait_until("the datagram has come", || [refused, points].map(count) != before);
+            (count(refused) == before[0]) == is_known
+        });
     }
 }
 

@@ -1,6 +1,6 @@
 //! The limits of requests and queries: each refuses or cuts in InfluxDB's words, and says so in the log where it should.
 
-use crate::support::{Client, Node, encode};
+use crate::support::{Client, Node, encode, wait_until};
 
 fn ask(client: &Client, parameters: &str, statement: &str) -> String {
     let path = format!("/query?db=db&epoch=ns&{parameters}&q={}", encode(statement));
@@ -136,10 +136,7 @@ fn an_administrator_finds_a_place_where_queries_are_too_many_and_can_end_one() {
     std::thread::scope(|scope| {
         let endless = scope.spawn(|| ask(&node.client(), user, ENDLESS));
         let mut id = None;
-        let begun = std::time::Instant::now();
-        while id.is_none() {
-            assert!(begun.elapsed() < std::time::Duration::from_secs(60), "the query is listed");
-            std::thread::sleep(std::time::Duration::from_millis(50));
+        wait_until("the query is listed", || {
             // Looking is never refused, nor does it take the place.
             let listed = ask(&client, user, "SHOW QUERIES");
             let json: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
@@ -147,7 +144,8 @@ fn an_administrator_finds_a_place_where_queries_are_too_many_and_can_end_one() {
             let endless =
                 |row: &&serde_json::Value| row[1].as_str().is_some_and(|text| text.contains("holt"));
             id = rows.iter().find(endless).and_then(|row| row[0].as_u64());
-        }
+            id.is_some()
+        });
         let refused =
             r#"{"results":[{"statement_id":0,"error":"max-concurrent-queries limit exceeded(1, 1)"}]}"#;
         assert_eq!(ask(&client, user, "SELECT v FROM m"), refused);

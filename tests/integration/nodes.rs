@@ -140,6 +140,7 @@ fn a_server_without_a_port_for_other_nodes_serves_clients() {
         let told = |node: &Node| node.log().matches("other nodes cannot reach this one").count();
         let before = told(&node);
         node.start_again();
+        wait_until("it is told", || told(&node) > before);
         assert_eq!(told(&node), before + 1, "{}", node.log());
         assert_eq!(node.client().request("GET", "/ping", &[], b"").status, 204);
     }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::Node;
+use crate::support::{Node, wait_until};
 
 struct Run {
     out: String,
@@ -438,18 +438,14 @@ fn an_import_resumes_behind_what_was_acknowledged() {
     let position = folder.path().join("lines.resume");
     // Slow enough to be met in the middle.
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidemark"))
-        .args(["-host", host, "-port", port, "-import", "-resume", "-pps", "20000", "-path"])
+        .args(["-host", host, "-port", port, "-import", "-resume", "-pps", "5000", "-path"])
         .arg(&path)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .expect("the shell starts");
-    let started = std::time::Instant::now();
-    while !position.exists() {
-        assert!(started.elapsed().as_secs() < 60, "no position is saved");
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+    wait_until("a position is saved", || position.exists());
     // SAFETY: a signal to a child that has not been waited for.
     unsafe { libc::kill(child.id() as i32, libc::SIGINT) };
     let status = child.wait().expect("the shell ends");

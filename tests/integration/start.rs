@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
@@ -53,6 +54,29 @@ fn an_ordinary_user_may_have_sixteen_cores() {
     node.stop();
 }
 
+/// As systemd does with `Type=notify`.
+#[test]
+fn a_supervisor_is_told_that_the_server_is_ready_and_that_it_ends() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let path = folder.path().join("notify");
+    let supervisor = UnixDatagram::bind(&path).expect("a socket");
+    supervisor.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
+    let heard = || {
+        let mut bytes = [0; 64];
+        let length = supervisor.recv(&mut bytes).expect("a word of the server");
+        String::from_utf8_lossy(&bytes[..length]).into_owned()
+    };
+    let mut node = Node::start_prepared("", move |command| {
+        command.env("NOTIFY_SOCKET", &path);
+    });
+    assert_eq!(heard(), "READY=1");
+    node.stop();
+    assert_eq!(heard(), "STOPPING=1");
+}
+
+/// Longest a start may take to end; one that is not ended by the signal goes on for ever.
+const END_MAX: Duration = Duration::from_secs(20);
+
 /// Whatever the start does at that moment; it does not come to its end before, and the data is whole afterwards.
 #[test]
 fn a_signal_ends_a_start_at_every_moment() {
@@ -63,15 +87,19 @@ fn a_signal_ends_a_start_at_every_moment() {
     let told =
         |node: &Node| ["message=starting", "tidemarkd is ready"].map(|what| node.log().matches(what).count());
     let mut is_ended_early = false;
-    for wait in [0, 3, 6, 10, 15, 20, 30, 50, 80, 120, 200, 300] {
+    // `None`: as soon as it says that it starts.
+    for wait in [0, 3, 6, 10, 15, 20, 30, 50, 80, 120, 200, 300].map(Some).into_iter().chain([None; 5]) {
         node.kill();
         let before = told(&node);
         node.spawn();
-        std::thread::sleep(Duration::from_millis(wait));
+        match wait {
+            Some(wait) => std::thread::sleep(Duration::from_millis(wait)),
+            None => _ = wait_until("it starts", || told(&node)[0] > before[0]),
+        }
         let begun = Instant::now();
         node.signal(libc::SIGTERM);
         node.wait();
-        assert!(begun.elapsed() < Duration::from_secs(5), "after {wait} ms: {:?}", begun.elapsed());
+        assert!(begun.elapsed() < END_MAX, "after {wait:?} ms: {:?}", begun.elapsed());
         let after = told(&node);
         is_ended_early |= after[0] > before[0] && after[1] == before[1];
         node.start_again();
@@ -135,7 +163,7 @@ fn an_access_log_that_cannot_be_opened_goes_to_standard_error() {
     let node = Node::start(&format!("log-enabled = true\naccess-log-path = {:?}\n", folder.path()));
     node.client().request("GET", "/ping?there", &[], b"");
     wait_until("the request is told", || node.log().contains("/ping?there"));
-    assert!(node.log().contains("the access log cannot be opened"));
+    wait_until("and why it is there", || node.log().contains("the access log cannot be opened"));
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! What the server tells about itself, under InfluxDB's names.
 
-use std::time::{Duration, Instant};
-
 use crate::support::{Client, Node};
 
 fn vars(client: &Client) -> serde_json::Value {
@@ -78,19 +76,6 @@ fn errors_are_escaped_as_go_escapes_them() {
     assert_eq!(reply.header("x-influxdb-error"), Some("database not found: \"<x&>\""));
 }
 
-/// Asks until the answer has a text.
-fn wait_for(client: &Client, database: &str, statement: &str, text: &str) -> String {
-    let begun = Instant::now();
-    loop {
-        let answer = client.query(database, statement);
-        if answer.contains(text) {
-            return answer;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(60), "{statement}: {answer}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 #[test]
 fn statistics_are_stored_when_that_is_asked_for_and_those_of_continuous_queries_with_them() {
     let node = Node::start(
@@ -100,11 +85,11 @@ fn statistics_are_stored_when_that_is_asked_for_and_those_of_continuous_queries_
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     assert_eq!(client.write("db=db", "m,h=a v=1 600000000000\n").status, 204);
-    let policies = wait_for(&client, "_internal", "SHOW RETENTION POLICIES", "monitor");
+    let policies = client.query_until("_internal", "SHOW RETENTION POLICIES", "monitor");
     assert!(policies.contains(r#"["monitor","168h0m0s","24h0m0s",1,true]"#), "{policies}");
     let series = "SELECT last(numSeries) FROM \"database\" WHERE \"database\" = 'db' GROUP BY hostname";
-    wait_for(&client, "_internal", series, ",1]]");
-    wait_for(&client, "_internal", "SHOW MEASUREMENTS", r#"["httpd"]"#);
+    client.query_until("_internal", series, ",1]]");
+    client.query_until("_internal", "SHOW MEASUREMENTS", r#"["httpd"]"#);
 
     client.query(
         "",
@@ -113,5 +98,5 @@ fn statistics_are_stored_when_that_is_asked_for_and_those_of_continuous_queries_
     let run = "/data/process_continuous_queries?db=db&name=cq&time=660000000000";
     assert_eq!(client.request("POST", run, &[], b"").status, 204);
     let runs = "SELECT pointsWrittenOK, startTime, endTime FROM cq_query WHERE db = 'db' AND cq = 'cq'";
-    wait_for(&client, "_internal", runs, ",1,600000000000,660000000000]]");
+    client.query_until("_internal", runs, ",1,600000000000,660000000000]]");
 }

@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use crate::support::receiver::LOCALHOST;
-use crate::support::{Node, Receiver, free_port};
+use crate::support::{Node, Receiver, free_port, wait_until};
 
 #[test]
 fn subscribers_get_what_is_written_with_timestamps_in_nanoseconds() {
@@ -118,10 +118,6 @@ fn https_subscribers_are_those_whose_certificate_is_trusted() {
             series["values"][0][2].as_i64().unwrap_or(0)
         })
     };
-    let begun = std::time::Instant::now();
-    while failures() == 0 {
-        assert!(begun.elapsed() < Duration::from_secs(60), "the failure is counted");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_until("the failure is counted", || failures() > 0);
     assert!(receiver.posted().is_empty());
 }

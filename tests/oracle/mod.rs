@@ -47,6 +47,8 @@ pub struct Book {
     pub shape: Shape,
     /// Candidates by writer and number. No batch without an entry was ever sent.
     batches: BTreeMap<(u64, u64), Vec<Content>>,
+    /// The same of a copy that is being made: what was begun since may be in it, and what held before, too.
+    copied: Option<BTreeMap<(u64, u64), Vec<Content>>>,
 }
 
 /// The integer of a point: a function of all that identifies it, so that a wrong one shows.
@@ -89,7 +91,7 @@ impl Shape {
 
 impl Book {
     pub fn new(shape: Shape) -> Self {
-        Self { shape, batches: BTreeMap::new() }
+        Self { shape, batches: BTreeMap::new(), copied: None }
     }
 
     /// The writer's next change: mostly a new batch, now and then an old one again, or `with_deletes` its removal.
@@ -100,7 +102,9 @@ impl Book {
             1 | 2 if known > 0 => (random.below(known), Content::Version(random.below(1 << 30))),
             _ => (known, Content::Version(0)),
         };
-        self.batches.entry((writer, number)).or_insert_with(|| vec![Content::Absent]).push(content);
+        for batches in self.copied.iter_mut().chain([&mut self.batches]) {
+            batches.entry((writer, number)).or_insert_with(|| vec![Content::Absent]).push(content);
+        }
         Change { writer, number, content }
     }
 
@@ -109,14 +113,36 @@ impl Book {
         self.batches.insert((change.writer, change.number), vec![change.content]);
     }
 
+    /// A copy begins: it has all that is certain now.
+    #[allow(dead_code, reason = "simulated clusters make no backups")]
+    pub fn begin_copy(&mut self) {
+        self.copied = Some(self.batches.clone());
+    }
+
+    /// What may be in the copy that began last.
+    #[allow(dead_code, reason = "simulated clusters make no backups")]
+    pub fn copy(&self) -> Self {
+        Self { shape: self.shape, batches: self.copied.clone().unwrap_or_default(), copied: None }
+    }
+
     /// Batches whose content is certain.
     pub fn certain(&self) -> usize {
         self.batches.values().filter(|candidates| candidates.len() == 1).count()
     }
 
     /// What is wrong with what is stored, if anything is.
-    pub fn judge(&self, mut stored: Stored) -> Result<(), String> {
+    pub fn judge(&self, stored: Stored) -> Result<(), String> {
+        self.judge_by(stored, |_, _, candidates| candidates.to_vec())
+    }
+
+    /// As [`judge`](Self::judge), where more may be: `may_be` is given writer, number, and what may be by now.
+    pub fn judge_by(
+        &self,
+        mut stored: Stored,
+        may_be: impl Fn(u64, u64, &[Content]) -> Vec<Content>,
+    ) -> Result<(), String> {
         for (&(writer, number), candidates) in &self.batches {
+            let candidates = may_be(writer, number, candidates);
             for (series, time) in self.shape.points(writer, number) {
                 let found = stored.remove(&(series, time));
                 let is_possible = candidates.iter().any(|candidate| match (candidate, &found) {

@@ -1,7 +1,10 @@
 //! The lives of one node: each starts on what the last one left, is loaded, and ends in its own way.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::future::or;
@@ -22,6 +25,13 @@ const DISK_CHANGES_MAX: u64 = 400;
 const ROOM_BYTES: u64 = 256 << 20;
 /// Until a full disk has been noticed, and until it has been forgotten.
 const NOTICED: Duration = Duration::from_secs(30);
+
+/// Polls after which a client that goes away has gone.
+const POLLS_MAX: u64 = 40;
+/// What a client that went away has asked for is done by then, or never.
+const UNANSWERED_MAX: Duration = Duration::from_secs(12);
+/// Fields of the rows that nobody judges.
+const ODD_FIELDS: u64 = 600;
 
 const SHAPE: Shape = Shape {
     series: 6,
@@ -126,6 +136,32 @@ enum Told {
     WasFull,
 }
 
+/// The result of a request, unless the client goes away after so many polls: then the request is dropped where it is.
+async fn polled<T>(request: impl Future<Output = T>, polls_max: u64) -> Option<T> {
+    let (mut request, mut left) = (pin!(request), polls_max);
+    poll_fn(|context| {
+        if left == 0 {
+            return Poll::Ready(None);
+        }
+        left -= 1;
+        request.as_mut().poll(context).map(Some)
+    })
+    .await
+}
+
+/// Rows of one series with few of very many fields each, or one with many of them.
+fn odd_rows(writer: u64, number: u64, random: &mut Random) -> String {
+    let (rows, width) = [(0, 1), (60, 1), (6, 10), (1, 200)][random.below(4) as usize];
+    let mut text = String::new();
+    for row in 0..rows {
+        let first = random.below(ODD_FIELDS);
+        let fields: Vec<String> = (first..first + width).map(|field| format!("f{field}={row}i")).collect();
+        let time = SHAPE.start_ns + number * 1_000 + row % (1 + random.below(rows));
+        text.push_str(&format!("odd,writer={writer} {} {time}\n", fields.join(",")));
+    }
+    text
+}
+
 struct Life {
     simulation: Simulation,
     disk: SimDisk,
@@ -168,6 +204,7 @@ impl Life {
         }
         self.simulation.runtime().sleep(Duration::from_millis(random.below(5000))).await;
         self.judge(&node, "after the load").await?;
+        node.check_pools().await?;
         let told = match self.end {
             End::Full => self.fill_up(&node, &mut random).await?,
             _ if failing && self.disk.has_failed() => self.check_refusal(&node).await?,
@@ -198,20 +235,27 @@ impl Life {
                     let change = book.borrow_mut().begin(writer, true, &mut random);
                     let core = random.below(node.count() as u64) as usize;
                     let shape = book.borrow().shape;
-                    let result = match change.content {
-                        Content::Version(version) => {
-                            let lines = shape.lines(writer, change.number, version);
-                            node.write(core, &lines).await.map_err(|error| error.to_string())
-                        }
-                        Content::Absent => {
-                            node.query(core, &shape.delete(writer, change.number)).await.map(|_| ())
+                    // Now and then a client goes away before it is answered.
+                    let polls_max = if random.below(6) == 0 { random.below(POLLS_MAX) } else { u64::MAX };
+                    let odd = odd_rows(writer, change.number, &mut random);
+                    let request = async {
+                        match change.content {
+                            Content::Version(version) => {
+                                let lines = shape.lines(writer, change.number, version) + &odd;
+                                node.write(core, &lines).await.map_err(|error| error.to_string())
+                            }
+                            Content::Absent => {
+                                node.query(core, &shape.delete(writer, change.number)).await.map(|_| ())
+                            }
                         }
                     };
-                    match result {
-                        Ok(()) => book.borrow_mut().acknowledge(change),
-                        Err(error) => {
+                    match polled(request, polls_max).await {
+                        Some(Ok(())) => book.borrow_mut().acknowledge(change),
+                        Some(Err(error)) => {
                             let _ = done.send(Some(error));
                         }
+                        // What was under way may still be done. A later change would not know of it.
+                        None => runtime.sleep(UNANSWERED_MAX).await,
                     }
                     if random.below(4) == 0 {
                         runtime.sleep(Duration::from_millis(random.below(800))).await;
@@ -221,9 +265,15 @@ impl Life {
             });
         }
         let (node, still, runtime) = (Rc::clone(node), Rc::clone(&asking), self.simulation.runtime());
+        let mut random = Random::new(random.next());
         self.simulation.runtime().spawn(Priority::Query, async move {
             while still.get() {
-                let _ = node.query(0, "SELECT mean(v), count(s) FROM m GROUP BY sid").await;
+                let asked = node.query(0, "SELECT mean(v), count(s) FROM m GROUP BY sid");
+                let _ = polled(asked, random.below(10 * POLLS_MAX)).await;
+                // All their columns are many cells.
+                if random.below(40) == 0 {
+                    let _ = node.query(0, "SELECT * FROM odd").await;
+                }
                 runtime.sleep(Duration::from_millis(70)).await;
             }
         });

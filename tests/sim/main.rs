@@ -4,6 +4,8 @@
 //! A failure prints its seed and the command that replays it. `TIDEMARK_SIM_SEEDS` sets how many seeds are tried (60),
 //! `TIDEMARK_SIM_SEED` the first of them.
 
+mod cluster;
+mod copies;
 mod life;
 mod node;
 #[path = "../oracle/mod.rs"]

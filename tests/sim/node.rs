@@ -1,24 +1,28 @@
-//! A whole node on simulated doors: catalogue, cores, write path, queries. Only sockets are left out.
+//! A whole node on simulated doors: catalogue, cores, write path, queries, and its way to other nodes. Only the sockets of clients
+//! are left out.
 
 use std::cell::OnceCell;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark::cluster::Nodes;
+use tidemark::cluster::writes::Writes;
+use tidemark::cluster::{Access, Greeter, Nodes, Peers};
 use tidemark::config::{Config, Effective};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{CatalogueExchange, Core, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
 use tidemark::cores::{
-    CoreRequest, CoreStats, Cores, KillOutcome, LateMark, LateWatch, Mesh, QueryInfo, SenderCount,
-    TaggedStats,
+    CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, Mesh, QueryInfo,
+    Reject, Remembered, SenderCount, StatementStats, TaggedStats,
 };
 use tidemark::influxql::{Parameters, parse_query};
 use tidemark::line_protocol::Precision;
 use tidemark::query::result::{Cell, Collected};
 use tidemark::runtime::sim::Simulation;
-use tidemark::runtime::{LocalFuture, Priority};
+use tidemark::runtime::{LocalFuture, Priority, Runtime};
 use tidemark::server::identity::Identity;
 use tidemark::server::join::About;
+use tidemark::server::nodes::{self, Calls};
 use tidemark::server::start::{Disks, GATES, Started, start};
 use tidemark::server::wals_replayed;
 use tidemark::statement::executor::{Asked, Executor};
@@ -26,6 +30,9 @@ use tidemark::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
+use tidemark_engine::scan::request::ShardRef;
+use tidemark_net::mux::handshake::Secret;
+use tidemark_net::socket::sim::Network;
 
 use crate::oracle::Stored;
 
@@ -52,22 +59,65 @@ struct NodeCore {
     meta: Option<tidemark::meta::MetaStore>,
 }
 
-/// What is above a core: the queries that run there.
+/// What is above a core: the queries that run there, and its way to other nodes.
 #[derive(Default)]
-struct Above(OnceCell<Executor>);
+struct Above {
+    executor: OnceCell<Executor>,
+    writer: OnceCell<Rc<Writer<Owners>>>,
+    peers: OnceCell<(Cores, Peers)>,
+}
+
+impl Above {
+    fn follow_nodes(&self) {
+        if let Some((cores, peers)) = self.peers.get() {
+            peers.follow(NodeId(cores.node()), &cores.view().current());
+        }
+    }
+}
+
+/// Who else there is.
+pub enum Around {
+    Nobody,
+    /// Nodes that are reached by this; this one has a number already.
+    Linked(NodeId, Rc<dyn Nodes>),
+    Cluster(Place),
+}
+
+/// Where a node of a cluster stands.
+#[derive(Clone)]
+pub struct Place {
+    pub network: Network,
+    pub address: SocketAddr,
+    /// As `-join`.
+    pub join: String,
+    /// How long a node keeps writes for others; `None`: as usual.
+    pub hints_age: Option<Duration>,
+}
+
+/// Bytes that requests of other nodes may have on a core.
+const REQUEST_BYTES: u64 = 32 << 20;
 
 impl NodeServices for Above {
     fn count(&self, _: &mut CoreStats) {}
 
     fn queries(&self) -> Vec<QueryInfo> {
-        self.0.get().map_or_else(Vec::new, |executor| executor.tracker().list(0))
+        self.executor.get().map_or_else(Vec::new, |executor| executor.tracker().list(0))
     }
 
     fn kill_query(&self, id: u64) -> KillOutcome {
-        self.0.get().map_or(KillOutcome::Unknown, |executor| executor.tracker().kill(id))
+        self.executor.get().map_or(KillOutcome::Unknown, |executor| executor.tracker().kill(id))
     }
 
-    fn catalogue_changed(&self) {}
+    fn catalogue_changed(&self) {
+        self.follow_nodes();
+        if let Some(executor) = self.executor.get() {
+            executor.catalogue_changed();
+        }
+    }
+
+    fn hinted(&self) -> Option<Vec<(NodeId, u64)>> {
+        self.writer.get()?.backend().hinted()
+    }
 
     fn exchange_late(&self, _: Vec<LateWatch>) -> Vec<LateMark> {
         Vec::new()
@@ -77,6 +127,18 @@ impl NodeServices for Above {
         Box::pin(async { Err("there are no services here".to_owned()) })
     }
 
+    fn gaps(&self) -> GapClocks {
+        self.writer.get().map_or_else(GapClocks::default, |writer| writer.backend().gaps())
+    }
+
+    fn keep_for_others(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<tidemark_engine::Result<()>> {
+        let writer = self.writer.get().cloned();
+        Box::pin(async move {
+            let writer = writer.ok_or(tidemark_engine::Error::Closed)?;
+            writer.backend().keep_for_others(&writes).await
+        })
+    }
+
     fn count_senders(&self, _: bool) -> Vec<SenderCount> {
         Vec::new()
     }
@@ -84,30 +146,47 @@ impl NodeServices for Above {
     fn tagged_stats(&self) -> Vec<TaggedStats> {
         Vec::new()
     }
+
+    fn statement_stats(&self) -> Vec<StatementStats> {
+        Vec::new()
+    }
+
+    fn remembered(&self, _: i64) -> Remembered {
+        Remembered::default()
+    }
+
+    fn keep_rejects(&self, _: Vec<Reject>) {}
+
+    fn rejects(&self, _: String) -> LocalFuture<tidemark_engine::Result<Vec<Reject>>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
 }
 
-fn config() -> Rc<Config> {
-    let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n";
-    Rc::new(Effective::from_text(text, |_| None).expect("good text").config().expect("a good configuration"))
+fn config(hints_age: Option<Duration>) -> Rc<Config> {
+    let hints = hints_age.map_or(String::new(), |age| {
+        format!("[hinted-handoff]\nmax-age = \"{}ms\"\npurge-interval = \"200ms\"\n", age.as_millis())
+    });
+    let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n".to_owned() + &hints;
+    Rc::new(Effective::from_text(&text, |_| None).expect("good text").config().expect("a good configuration"))
 }
 
 impl Node {
     /// Starts a node with so many cores on what the disk holds.
     pub async fn start(simulation: &Simulation, disk: &SimDisk, count: usize) -> Result<Self, String> {
-        Self::start_as(simulation, disk, count, NodeId(1), None).await
+        Self::start_among(&simulation.runtime(), disk, count, Around::Nobody).await
     }
 
-    /// Starts one of several nodes; `others` is its way to them.
-    pub async fn start_as(
-        simulation: &Simulation,
+    /// Starts one that may be one of several.
+    pub async fn start_among(
+        runtime: &Runtime,
         disk: &SimDisk,
         count: usize,
-        id: NodeId,
-        others: Option<Rc<dyn Nodes>>,
+        around: Around,
     ) -> Result<Self, String> {
-        let runtime = simulation.runtime();
-        if id != NodeId(1) {
-            let identity = Identity { token: id.0, cluster: 0, node: id };
+        if let Around::Linked(id, _) = &around
+            && *id != NodeId(1)
+        {
+            let identity = Identity { token: id.0, cluster: 0, node: *id };
             identity.save(disk).await.map_err(|error| error.to_string())?;
         }
         let entries = disk.list("wal").await.map_err(|error| error.to_string())?;
@@ -115,6 +194,9 @@ impl Node {
         let (gate, checkpoints) = checkpoints(count);
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| flume::unbounded()).unzip();
         let (started, ends) = flume::unbounded();
+        let catalogue_way = flume::unbounded();
+        let place = if let Around::Cluster(place) = &around { Some(place) } else { None };
+        let listener = place.map(|place| place.network.listen(place.address));
         let parts = Mesh::new(count).into_ends().into_iter().zip(checkpoints).zip(receivers).enumerate();
         for (core, ((end, checkpoint), receiver)) in parts {
             let setup = CoreSetup {
@@ -132,13 +214,15 @@ impl Node {
                     wal_bytes_max: 16 * SEGMENT_BYTES,
                     cold_codec: false,
                     scrub_interval_ns: 0,
+                    // Fewer than there are, so that they are closed and opened again.
+                    files_open_max: 4,
                 },
                 catalogue: CatalogueExchange { senders: senders.clone(), receiver },
                 checkpoint,
                 replayed: ReplayGauges::new(count),
             };
             let disks = Disks { data: disk.clone(), meta: disk.clone() };
-            let address = || "sim".to_owned();
+            let address = || place.map_or_else(|| "sim".to_owned(), |place| place.address.to_string());
             let about = About {
                 http_address: address(),
                 tcp_address: address(),
@@ -146,33 +230,55 @@ impl Node {
                 is_data: true,
                 cores: count as u32,
             };
-            let (runtime, started, above) = (simulation.runtime(), started.clone(), Rc::<Above>::default());
-            let failed = setup.checkpoint.failed();
-            simulation.runtime().spawn(Priority::Control, async move {
-                let result = start(&runtime, disks, setup, &about, None, Rc::clone(&above) as _).await;
+            let calls = Calls::new(&catalogue_way);
+            let peers = place.map(|place| {
+                let secret = Some(Secret::new(b"the secret of all simulated nodes"));
+                let connector = Rc::new(place.network.connector(place.address.ip()));
+                let access = Access { secret, ..Access::default() };
+                let greeter = Greeter::new(runtime.clone(), connector, access);
+                nodes::start(greeter, listener.clone(), REQUEST_BYTES, core == 0, Rc::clone(&calls)).0
+            });
+            let neighbours = peers.as_ref().zip(place).filter(|_| core == 0).map(|(peers, place)| {
+                let dropped = Rc::new(|why| panic!("{why}"));
+                nodes::neighbours(runtime, peers, &place.join, catalogue_way.1.clone(), dropped)
+            });
+            let (started, above) = (started.clone(), Rc::<Above>::default());
+            let (failed, own) = (setup.checkpoint.failed(), runtime.clone());
+            runtime.spawn(Priority::Control, async move {
+                let result = start(&own, disks, setup, &about, neighbours, Rc::clone(&above) as _).await;
                 if let Err(error) = &result {
                     failed(error);
                 }
-                let _ = started.send((core, result, above));
+                let _ = started.send((core, result, above, peers, calls));
             });
         }
         for _ in 0..GATES {
             gate.open_once().await?;
         }
-        let config = config();
+        let config = config(place.and_then(|place| place.hints_age));
         let mut cores: Vec<Option<NodeCore>> = (0..count).map(|_| None).collect();
         for _ in 0..count {
-            let (at, result, above) = ends.recv_async().await.map_err(|error| error.to_string())?;
+            let (at, result, above, peers, calls) =
+                ends.recv_async().await.map_err(|error| error.to_string())?;
             let Started { core, meta } = result?;
             let writer = Rc::new(Writer::new(Owners::new(core.cores.clone(), 0)));
             let executor = Executor::new(core.cores.clone(), &config, Rc::clone(&writer), core.query_bytes());
-            let _ = above.0.set(executor.clone());
-            if let Some(others) = &others {
+            let _ = above.writer.set(Rc::clone(&writer));
+            let _ = above.executor.set(executor.clone());
+            if let Around::Linked(_, others) = &around {
                 executor.join(Rc::clone(others));
+            }
+            if let Some(peers) = peers {
+                let _ = above.peers.set((core.cores.clone(), peers.clone()));
+                above.follow_nodes();
+                let writes = Writes::new(core.cores.clone(), Rc::new(peers.clone()));
+                let (owners, disk) = (writer.backend(), disk.clone());
+                let joined = nodes::join(&core.cores, &executor, owners, &config, peers, disk, meta.clone());
+                let hints = joined.await.map_err(|error| error.to_string())?;
+                calls.begin(writes.noting_gaps(&hints), executor.clone());
             }
             cores[at] = Some(NodeCore { core, writer, executor, meta });
         }
-        drop(runtime);
         Ok(Self { cores: cores.into_iter().flatten().collect() })
     }
 
@@ -190,12 +296,25 @@ impl Node {
 
     /// Writes a body as if a client had sent it to this core.
     pub async fn write(&self, core: usize, body: &str) -> Result<(), WriteError> {
+        self.write_at(Consistency::One, core, body).await
+    }
+
+    pub async fn write_at(
+        &self,
+        consistency: Consistency,
+        core: usize,
+        body: &str,
+    ) -> Result<(), WriteError> {
         let core = &self.cores[core];
+        let cores = &core.core.cores;
+        if cores.view().current().database("db").is_none() {
+            cores.catch_up().await;
+        }
         let request = WriteRequest {
             database: "db",
             retention_policy: "",
             precision: Precision::Nanosecond,
-            consistency: Consistency::One,
+            consistency,
             now: core.core.cores.runtime().wall_ns(),
             unsigned: true,
             validate_keys: false,
@@ -217,9 +336,13 @@ impl Node {
 
     /// Everything a client can read.
     pub async fn read_all(&self, core: usize) -> Result<Stored, String> {
+        self.read_all_and_warnings(core).await.map(|(stored, _)| stored)
+    }
+
+    pub async fn read_all_and_warnings(&self, core: usize) -> Result<(Stored, usize), String> {
         let answer = self.query(core, "SELECT v, f, s FROM m GROUP BY sid").await?;
         let mut stored = Stored::new();
-        for series in answer.series {
+        for series in &answer.series {
             let tag = String::from_utf8_lossy(&series.tags[0].1).into_owned();
             let sid: u64 = tag.parse().map_err(|_| format!("an odd series {tag:?}"))?;
             for at in 0..series.rows() {
@@ -230,7 +353,7 @@ impl Node {
                 stored.insert((sid, *time as u64), (*v, *f, String::from_utf8_lossy(s).into_owned()));
             }
         }
-        Ok(stored)
+        Ok((stored, answer.messages.len()))
     }
 
     /// Why the cores would not write now, core by core.
@@ -243,6 +366,21 @@ impl Node {
             }
         }
         troubles
+    }
+
+    /// What merges and snapshots held at most was within their pools, but for one step.
+    pub async fn check_pools(&self) -> Result<(), String> {
+        let cores = &self.cores[0].core.cores;
+        for core in 0..self.count() {
+            let Ok(CoreReply::Stats(stats)) = cores.call(core, CoreRequest::Stats).await else {
+                return Err(format!("core {core} does not tell its figures"));
+            };
+            let (peak, max) = (stats.store.compaction_pool_peak_now, stats.store.compaction_pool_max_now);
+            if peak > 2 * max {
+                return Err(format!("core {core}: merges and snapshots held {peak} bytes, {max} are theirs"));
+            }
+        }
+        Ok(())
     }
 
     /// A clean end.

@@ -1,17 +1,21 @@
 //! What other nodes send to a node's shards.
 
-use tidemark::cluster::Call;
+use std::net::IpAddr;
+use std::rc::Rc;
+
 use tidemark::cluster::writes::{Taken, Writes, fields_from, put_batch, put_fields, taken_from};
+use tidemark::cluster::{Access, Call, Greeter, Peers};
 use tidemark::runtime::sim::Simulation;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, Value};
+use tidemark_net::socket::sim::{Faults, Network};
 
 use crate::node::Node;
 
 /// One row of a series, as the node sends it that took it from a client.
-fn row(series: &SeriesKey, field: &str, value: i64) -> Batch {
+pub fn row(series: &SeriesKey, field: &str, value: i64) -> Batch {
     let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
     let series = builder.add_series(series.hash(), &series.0);
     let shape = builder.add_shape(b"m", [(FieldType::Integer, field.as_bytes())].into_iter());
@@ -31,7 +35,9 @@ fn a_shard_takes_what_another_node_sends_and_says_why_it_does_not() {
         node.query(0, "CREATE DATABASE db").await.expect("created");
         node.write(0, "m v=1i 1").await.expect("written");
         let cores = node.cores().clone();
-        let writes = Writes::new(cores.clone());
+        let connector = Network::new(5, Faults::default()).connector(IpAddr::from([10, 0, 0, 1]));
+        let greeter = Greeter::new(own.runtime(), Rc::new(connector), Access::default());
+        let writes = Writes::new(cores.clone(), Rc::new(Peers::start(greeter, false)));
         let key = SeriesKey::build(b"m", &[]);
         let data = cores.view().current();
         let group = data.retention_policy("db", "").expect("a policy").group_at(2).expect("a group").clone();

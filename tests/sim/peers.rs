@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use futures_lite::future::{or, yield_now};
 use tidemark::cluster::{Answer, Call, CallError, NodeState, Nodes, Pieces};
-use tidemark::meta::{Command, Data};
+use tidemark::meta::{Command, Data, PendingDelete};
 use tidemark::query::result::{Cell as Shown, Collected};
 use tidemark::runtime::sim::Simulation;
 use tidemark::runtime::{LocalFuture, Priority, Runtime};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
 
-use crate::node::Node;
+use crate::node::{Around, Node};
 
 /// What lies between the nodes.
 struct Network {
@@ -179,9 +179,9 @@ impl Cluster {
         });
         for this in (1..=NODES).map(NodeId) {
             let link = Rc::new(Link { network: Rc::clone(&network), this });
-            let node = Node::start_as(simulation, &SimDisk::new(this.0), 2, this, Some(link))
-                .await
-                .expect("it starts");
+            let (runtime, disk) = (simulation.runtime(), SimDisk::new(this.0));
+            let node = Node::start_among(&runtime, &disk, 2, Around::Linked(this, link)).await;
+            let node = node.expect("it starts");
             for id in (1..=NODES).map(NodeId) {
                 let (http_address, tcp_address) = (format!("n{id}:8086"), format!("n{id}:8088"));
                 let command = Command::SetNode {
@@ -235,7 +235,7 @@ async fn write(node: &Node, body: &str) {
     }
 }
 
-fn shown(answer: &Collected) -> Vec<String> {
+pub fn shown(answer: &Collected) -> Vec<String> {
     let mut rows = Vec::new();
     for series in &answer.series {
         let head = format!("{:?} {:?}", series.name, series.tags);
@@ -394,7 +394,7 @@ fn a_query_is_listed_and_ended_from_every_node() {
 }
 
 #[test]
-fn a_delete_is_carried_out_everywhere_or_says_where_not_whoever_waits_for_it() {
+fn a_delete_is_carried_out_everywhere_whoever_waits_for_it_and_made_up_for_by_who_was_away() {
     with_cluster(2, |cluster| async move {
         let looks = ["SELECT count(v) FROM m", "SELECT count(v) FROM m GROUP BY host", "SHOW SERIES"];
         let delete = |host| format!("DELETE FROM m WHERE host = 'h{host}'");
@@ -424,7 +424,26 @@ fn a_delete_is_carried_out_everywhere_or_says_where_not_whoever_waits_for_it() {
         assert!(!is_pending());
         cluster.check(&looks).await;
         cluster.network.down.replace(BTreeSet::from([NodeId(3)]));
-        let error = cluster.ask(1, &delete(3)).await.map(|_| ()).unwrap_err();
-        assert_eq!(error, "not everything is deleted: node 3: connection refused");
+        cluster.ask(1, &delete(3)).await.expect("deleted");
+        cluster.whole.query(0, &delete(3)).await.expect("deleted");
+        cluster.check(&looks).await;
+        let (one, three) = {
+            let nodes = cluster.network.nodes.borrow();
+            (Rc::clone(&nodes[&NodeId(1)]), Rc::clone(&nodes[&NodeId(3)]))
+        };
+        let missed = one.cores().view().current().pending_deletes[0].clone();
+        assert_eq!((&missed.left[..], missed.is_answered), (&[NodeId(3)][..], true));
+
+        // The third node is back, and its catalogue learns of it.
+        cluster.network.down.replace(BTreeSet::new());
+        let PendingDelete { version, asked, target, .. } = missed;
+        let started = three.cores().propose(Command::StartDelete { version, asked, target }).await;
+        let (id, done) = (started.expect("started").id, vec![NodeId(1), NodeId(2)]);
+        three.cores().propose(Command::NoteDelete { id, done }).await.expect("noted");
+        for gone in [1, 2] {
+            cluster.network.down.replace(BTreeSet::from([NodeId(gone)]));
+            cluster.check(&looks).await;
+        }
+        assert!(three.cores().view().current().pending_deletes.is_empty());
     });
 }

@@ -152,7 +152,7 @@ struct Layout {
     rows_max: usize,
     bytes_max: usize,
     bytes: usize,
-    /// Whether the shape fills every column, all integers: the plain loop.
+    /// Whether the shape fills every column but that of versions, all integers: the plain loop.
     is_plain: bool,
     /// Whether the columns are those of more shapes than this one.
     is_mixed: bool,
@@ -252,18 +252,19 @@ impl<'a> Transposed<'a> {
             return;
         }
         self.rows.times.push(timestamp);
-        if self.layout.is_plain && self.numbered.is_none() {
+        if self.layout.is_plain {
             for column in &mut self.rows.columns {
+                // The column of versions is none.
                 if let ColumnData::Integer(out) = &mut column.data {
                     out.push(unzigzag(take(&mut values)));
                 }
             }
-            return;
-        }
-        for (field, column) in self.shapes[shape as usize].fields.iter().zip(&self.layout.columns) {
-            match *column {
-                Some(at) => push_value(&mut self.rows.columns[at], field.field_type, &mut values),
-                None => pass_value(field.field_type, &mut values),
+        } else {
+            for (field, column) in self.shapes[shape as usize].fields.iter().zip(&self.layout.columns) {
+                match *column {
+                    Some(at) => push_value(&mut self.rows.columns[at], field.field_type, &mut values),
+                    None => pass_value(field.field_type, &mut values),
+                }
             }
         }
         if let Some(numbered) = self.numbered {

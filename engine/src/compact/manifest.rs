@@ -12,7 +12,9 @@
 //!        varint files, oldest first: varint id, u8 level, varint bytes, varint rows, zigzag first time, zigzag last time
 //!        varint tombstones: predicate, varint files, varint ids each as difference to the one before
 //!        varint WALs: varint WAL id, varint sequence up to which this shard's entries are in the files
-//!        format 2, per file: u8 has versions, [the least and the greatest of them], floor: all varints clock, node
+//!        format 2, per file: u8 has versions, [the least and the greatest of them], floor
+//!                  and at last: the version before which everything is here
+//!                  versions are varint clock, varint node
 
 use crate::checksum;
 use crate::compact::tombstone::{Predicate, Tombstone, take_byte};
@@ -23,7 +25,7 @@ use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
 
 const MAGIC: &[u8; 4] = b"TMMF";
 const FORMAT: u32 = 1;
-/// Some file has rows with versions.
+/// Other nodes have copies of the shard.
 const FORMAT_VERSIONS: u32 = 2;
 const HEADER_BYTES: usize = 16;
 /// Largest manifest read; larger is damage. A file takes some 30 B, a tombstone what its predicate does.
@@ -64,6 +66,8 @@ pub struct Manifest {
     pub tombstones: Vec<(Predicate, Vec<u64>)>,
     /// (WAL id, sequence): entries of this shard up to it need no replay.
     pub replayed: Vec<(u64, u64)>,
+    /// A write of a lesser version that comes has been here: its rows may have lost their versions since, or are deleted.
+    pub settled: Version,
 }
 
 impl Manifest {
@@ -107,7 +111,7 @@ impl Manifest {
             put_varint(&mut body, *sequence);
         }
         // Where no file has any, nothing is told by floors.
-        let has_versions = self.files.iter().any(|file| file.versions.is_some());
+        let has_versions = self.settled > (0, 0) || self.files.iter().any(|file| file.versions.is_some());
         let format = if has_versions { FORMAT_VERSIONS } else { FORMAT };
         for file in self.files.iter().filter(|_| has_versions) {
             body.push(u8::from(file.versions.is_some()));
@@ -116,6 +120,10 @@ impl Manifest {
                 put_varint(&mut body, clock);
                 put_varint(&mut body, node);
             }
+        }
+        if has_versions {
+            put_varint(&mut body, self.settled.0);
+            put_varint(&mut body, self.settled.1);
         }
         let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
         bytes.extend_from_slice(MAGIC);
@@ -185,6 +193,7 @@ impl Manifest {
                 }
                 file.floor = take_version()?;
             }
+            manifest.settled = (take_varint(bytes)?, take_varint(bytes)?);
         }
         Some(manifest)
     }
@@ -260,6 +269,7 @@ mod tests {
                 vec![3, 8],
             )],
             replayed: vec![(0, 17), (4, 1)],
+            settled: (0, 0),
         }
     }
 
@@ -270,6 +280,8 @@ mod tests {
         versions.files[0].floor = (4, 1);
         versions.tombstones[0].0.before = Some((7, 1));
         assert_eq!(Manifest::from_bytes(&versions.to_bytes()), Ok(versions));
+        let settled = Manifest { settled: (9, 1), ..manifest() };
+        assert_eq!(Manifest::from_bytes(&settled.to_bytes()), Ok(settled));
         let bytes = manifest().to_bytes();
         assert_eq!(Manifest::from_bytes(&bytes), Ok(manifest()));
         assert_eq!(bytes[4], 1, "without versions it is what earlier releases read");

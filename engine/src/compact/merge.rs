@@ -32,6 +32,7 @@ use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::ActiveIndex;
+use crate::model::versions::last_before;
 use crate::model::{Rows, TimeRange, Version, in_parts};
 use crate::pace::Pace;
 use crate::pool::{Charge, Pool};
@@ -59,6 +60,31 @@ pub struct MergeCounts {
     pub blocks_merged: u64,
 }
 
+/// What is left of rows on their way.
+#[derive(Debug, Clone)]
+pub enum Kept {
+    /// All of them, without the versions within these.
+    All(Range<Version>),
+    /// Values whose versions are within `span`, each with its version. Whatever has none is the newest of all that came before
+    /// `settled`.
+    Within { span: Range<Version>, settled: Version },
+}
+
+impl From<Range<Version>> for Kept {
+    fn from(settled: Range<Version>) -> Self {
+        Self::All(settled)
+    }
+}
+
+impl Kept {
+    fn apply(&self, rows: &mut Rows) {
+        match self {
+            Self::All(settled) => rows.forget_versions(settled),
+            Self::Within { span, settled } => rows.keep_within(span, *settled),
+        }
+    }
+}
+
 /// A merge under way; `lanes` in order of age.
 pub struct Merge<D: Disk> {
     lanes: Vec<Lane<D>>,
@@ -68,8 +94,7 @@ pub struct Merge<D: Disk> {
     /// The lane whose tags serve again as long as all series are its own.
     followed: Option<usize>,
     tombstones: Rc<Vec<Rc<Tombstone>>>,
-    /// Versions that are of no use any more.
-    settled: Range<Version>,
+    kept: Kept,
     /// Rows may have versions.
     has_versions: bool,
     /// Blocks of files with other encodings are written anew.
@@ -86,8 +111,7 @@ pub struct Merge<D: Disk> {
 }
 
 impl<D: Disk> Merge<D> {
-    /// Starts merging `files` (oldest first) into the file `path`, known to `blocks`, with memory of `pool`. Versions within
-    /// `settled` are left out.
+    /// Starts merging `files` (oldest first) into the file `path`, known to `blocks`, with memory of `pool`.
     #[expect(clippy::too_many_arguments, reason = "each of another type, named at both callers")]
     pub async fn start(
         disk: &D,
@@ -96,30 +120,32 @@ impl<D: Disk> Merge<D> {
         path: &str,
         files: &[Rc<ShardFile<D>>],
         tombstones: Rc<Vec<Rc<Tombstone>>>,
-        settled: Range<Version>,
+        kept: impl Into<Kept>,
         temperature: Temperature,
     ) -> Result<Self> {
+        let kept = kept.into();
+        let is_whole = matches!(kept, Kept::All(_));
         let mut lanes = Vec::with_capacity(files.len());
         for file in files {
             lanes.push(Lane::open(file).await?);
         }
         let read_ahead_bytes = pool.max() / READ_AHEAD_PART / lanes.len().max(1) as u64;
         let mut writer = TsmWriter::create(disk, path, temperature).await?.keep_in(blocks);
-        // Where rows are deleted, some of its series may not come.
+        // Where rows are left out, some of its series may not come.
         let followed = (0..lanes.len()).rev().max_by_key(|at| lanes[*at].reader.meta().series);
-        let followed = followed.filter(|_| tombstones.is_empty());
+        let followed = followed.filter(|_| tombstones.is_empty() && is_whole);
         if let Some(at) = followed {
             writer = writer.follow(&lanes[at].reader).await?;
         }
         let is_cold = temperature == Temperature::Cold;
-        let has_versions = lanes.iter().any(|lane| lane.reader.meta().has_versions);
+        let has_versions = !is_whole || lanes.iter().any(|lane| lane.reader.meta().has_versions);
         Ok(Self {
             lanes,
             cache: None,
             writer,
             followed,
             tombstones,
-            settled,
+            kept,
             has_versions,
             is_cold,
             read_ahead_bytes: read_ahead_bytes.clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES),
@@ -231,7 +257,8 @@ impl<D: Disk> Merge<D> {
         let cache = self.cache.as_ref().map(CacheLane::versions);
         let versions = || metas.clone().map(|meta| (meta.version_min, meta.version_max)).chain(cache);
         let version_min = versions().map(|(min, _)| min).min().unwrap_or_default();
-        let version_max = versions().map(|(_, max)| max).max().unwrap_or_default();
+        let named = if let Kept::Within { settled, .. } = self.kept { last_before(settled) } else { (0, 0) };
+        let version_max = versions().map(|(_, max)| max).max().unwrap_or_default().max(named);
         let meta = self.writer.finish(version_min, version_max).await?;
         Ok((meta, self.counts))
     }
@@ -315,8 +342,9 @@ impl<D: Disk> Merge<D> {
         // Without a small neighbour to grow with, every merge would write a small one as it was.
         let is_to_copy = is_large(block.rows)
             || (gathered.is_empty() && cached.is_none() && next_block.is_none_or(|next| is_large(next.rows)));
-        let is_fit =
-            (self.is_cold == lane.reader.meta().is_cold || !self.is_cold) && !lane.has_versions(&block);
+        let is_fit = (self.is_cold == lane.reader.meta().is_cold || !self.is_cold)
+            && !lane.has_versions(&block)
+            && matches!(self.kept, Kept::All(_));
         if is_alone && is_to_copy && is_fit && !is_masked {
             self.write_gathered(gathered, i64::MAX, true, pace).await?;
             let length = bytes.len() as u64;
@@ -357,7 +385,10 @@ impl<D: Disk> Merge<D> {
                 rows.truncate(rows.len() - rest);
             }
             if self.has_versions {
-                rows.forget_versions(&self.settled);
+                self.kept.apply(&mut rows);
+            }
+            if rows.is_empty() {
+                continue;
             }
             write_rows(&mut self.writer, &rows).await?;
             pace.spent(work_of(&rows)).await;

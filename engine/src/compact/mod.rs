@@ -18,3 +18,4 @@ pub mod plan;
 mod small;
 pub mod snapshot;
 pub mod tombstone;
+pub mod whole;

@@ -8,7 +8,9 @@
 //!
 //! Paths are relative to the disk's root and use `/`.
 
+mod aside;
 mod buffer;
+pub mod plain;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod uring;

@@ -371,14 +371,14 @@ fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>)
     disk_error(operation, path, error.raw_os_error().unwrap_or(libc::EIO))
 }
 
-fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Error {
+pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Error {
     match errno {
         libc::ENOSPC | libc::EDQUOT => Error::DiskFull { free_bytes: free_bytes(path).unwrap_or(0) },
         errno => Error::Io { operation: operation.into(), path: path.display().to_string(), errno },
     }
 }
 
-fn absent_is_fine(answer: io::Result<()>) -> io::Result<()> {
+pub(super) fn absent_is_fine(answer: io::Result<()>) -> io::Result<()> {
     match answer {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         answer => answer,
@@ -423,7 +423,7 @@ pub fn create_root(path: &Path) -> io::Result<()> {
     }
 }
 
-fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
+pub(super) fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
     let mut entries = Vec::new();
     let folder = match std::fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
@@ -443,7 +443,7 @@ fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 /// Bytes that an ordinary user may still write on the file system of `path`.
-fn free_bytes(path: &Path) -> io::Result<u64> {
+pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: `statvfs` is plain old data; all zeros is a value of it.
     let mut answer: libc::statvfs = unsafe { std::mem::zeroed() };

@@ -20,7 +20,7 @@ use crate::model::varint::put_varint;
 use crate::model::{FieldType, ShardGroupId};
 use crate::wait::Gate;
 
-/// Journals kept open; another group's is closed for the next one. Groups take new fields one after the other.
+/// Journals kept open at most; another group's is closed for the next one. Groups take new fields one after the other.
 const JOURNALS_OPEN_MAX: usize = 32;
 
 /// One per core; decides for the groups whose registrar the core is.
@@ -29,6 +29,8 @@ pub struct Registrar<D: Disk> {
     types: Rc<RefCell<FieldTypes>>,
     damages: Damages,
     journals: RefCell<HashMap<ShardGroupId, Rc<Journal<D>>>>,
+    /// At least one.
+    journals_open_max: usize,
     /// One decision at a time.
     deciding: Gate,
 }
@@ -44,9 +46,12 @@ fn folder(group: ShardGroupId) -> String {
 }
 
 impl<D: Disk> Registrar<D> {
-    /// `types` is the core's copy, which decisions are added to; `damages` takes what is damaged in the journals.
-    pub fn new(disk: D, types: Rc<RefCell<FieldTypes>>, damages: Damages) -> Self {
-        Self { disk, types, damages, journals: RefCell::new(HashMap::new()), deciding: Gate::new() }
+    /// `types` is the core's copy, which decisions are added to; `damages` takes what is damaged in the journals. It keeps no
+    /// more than `files_open_max` files open.
+    pub fn new(disk: D, types: Rc<RefCell<FieldTypes>>, damages: Damages, files_open_max: usize) -> Self {
+        let journals_open_max = files_open_max.clamp(1, JOURNALS_OPEN_MAX);
+        let journals = RefCell::new(HashMap::new());
+        Self { disk, types, damages, journals, journals_open_max, deciding: Gate::new() }
     }
 
     /// Decides types and answers those that hold, in the order asked. New ones are durable when it answers.
@@ -63,6 +68,22 @@ impl<D: Disk> Registrar<D> {
             self.types.borrow_mut().learn(group, &new);
         }
         Ok(answer)
+    }
+
+    /// Those of the fields that have a type, with it.
+    pub async fn known(
+        &self,
+        group: ShardGroupId,
+        mut asked: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        self.journal(group).await?;
+        let types = self.types.borrow();
+        asked.retain_mut(|field| {
+            let known = types.field_type(group, &field.measurement, &field.field);
+            field.field_type = known.unwrap_or(field.field_type);
+            known.is_some()
+        });
+        Ok(asked)
     }
 
     /// Forgets a measurement's types, durably.
@@ -82,7 +103,7 @@ impl<D: Disk> Registrar<D> {
         }
         let crowded = {
             let mut journals = self.journals.borrow_mut();
-            let other = journals.keys().next().copied().filter(|_| journals.len() >= JOURNALS_OPEN_MAX);
+            let other = journals.keys().next().copied().filter(|_| journals.len() >= self.journals_open_max);
             other.and_then(|other| journals.remove(&other))
         };
         if let Some(journal) = crowded {
@@ -195,7 +216,7 @@ mod tests {
         block_on(async {
             let disk = SimDisk::new(7);
             let group = ShardGroupId(3);
-            let open = |disk: &SimDisk| Registrar::new(disk.clone(), Rc::default(), Rc::default());
+            let open = |disk: &SimDisk| Registrar::new(disk.clone(), Rc::default(), Rc::default(), 1);
             let registrar = open(&disk);
             let float = definition("m", "v", FieldType::Float);
             let other = definition("n", "v", FieldType::Integer);

@@ -16,7 +16,7 @@ use crate::scan::request::TagFilter;
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
 /// The tag that is the measurement's name.
-const MEASUREMENT: &[u8] = b"_name";
+pub const MEASUREMENT: &[u8] = b"_name";
 
 /// Whether all series of a measurement pass, or none, when a comparison is one of its name.
 pub fn about_measurement(filter: &TagFilter, measurement: &[u8]) -> Result<Option<bool>> {
@@ -42,10 +42,11 @@ pub enum TagMatcher {
         value: Vec<u8>,
         negated: bool,
     },
-    /// Many equalities of one tag, of which one is to hold.
+    /// Many equalities of one tag, of which one is to hold, or none.
     OneOf {
         name: Vec<u8>,
         values: HashSet<Vec<u8>>,
+        negated: bool,
     },
     Matches {
         name: Vec<u8>,
@@ -88,8 +89,8 @@ impl TagMatcher {
             }
             TagFilter::Matches { name, pattern } => Self::regex(name, pattern, false)?,
             TagFilter::NotMatches { name, pattern } => Self::regex(name, pattern, true)?,
-            TagFilter::And(parts) => Self::And(parts.iter().map(Self::new).collect::<Result<_>>()?),
-            TagFilter::Or(parts) => Self::any(parts)?,
+            TagFilter::And(parts) => Self::And(Self::list(parts, true)?),
+            TagFilter::Or(parts) => Self::Or(Self::list(parts, false)?),
         })
     }
 
@@ -98,20 +99,21 @@ impl TagMatcher {
         filter.map_or(Ok(Self::Constant(true)), Self::new)
     }
 
-    /// A long list of values of one tag becomes one look-up.
-    fn any(parts: &[TagFilter]) -> Result<Self> {
+    /// A long list of values of one tag becomes one look-up: of those it may have, or (`negated`) of those it may not.
+    fn list(parts: &[TagFilter], negated: bool) -> Result<Vec<Self>> {
         let mut lists: BTreeMap<&[u8], HashSet<Vec<u8>>> = BTreeMap::new();
-        let mut any = Vec::new();
+        let mut matchers = Vec::new();
         for part in parts {
-            match part {
-                TagFilter::Equal { name, value } => {
+            match (part, negated) {
+                (TagFilter::Equal { name, value }, false) | (TagFilter::NotEqual { name, value }, true) => {
                     lists.entry(name).or_default().insert(value.clone());
                 }
-                part => any.push(Self::new(part)?),
+                (part, _) => matchers.push(Self::new(part)?),
             }
         }
-        any.extend(lists.into_iter().map(|(name, values)| Self::OneOf { name: name.to_vec(), values }));
-        Ok(Self::Or(any))
+        let lists = lists.into_iter();
+        matchers.extend(lists.map(|(name, values)| Self::OneOf { name: name.to_vec(), values, negated }));
+        Ok(matchers)
     }
 
     /// What it takes to ask about a key.
@@ -152,7 +154,9 @@ impl TagMatcher {
             Self::Equal { name, value, negated } => {
                 (tag(name).unwrap_or_default().as_ref() == value.as_slice()) != *negated
             }
-            Self::OneOf { name, values } => values.contains(tag(name).unwrap_or_default().as_ref()),
+            Self::OneOf { name, values, negated } => {
+                values.contains(tag(name).unwrap_or_default().as_ref()) != *negated
+            }
             Self::Matches { name, pattern, negated } => {
                 pattern.is_match(&tag(name).unwrap_or_default()) != *negated
             }
@@ -282,6 +286,9 @@ mod tests {
             (TagFilter::Or(vec![equal("rack", "8"), equal("rack", "7"), equal("host", "x")]), true),
             (TagFilter::Or(vec![equal("rack", "8"), equal("zone", "")]), true),
             (TagFilter::Or(vec![equal("rack", "8"), equal("rack", "9")]), false),
+            (TagFilter::And(vec![unequal("rack", "8"), unequal("rack", "9"), unequal("zone", "x")]), true),
+            (TagFilter::And(vec![unequal("rack", "8"), unequal("rack", "7")]), false),
+            (TagFilter::And(vec![unequal("zone", "x"), unequal("zone", "")]), false),
             (TagFilter::Constant(false), false),
             (equal("_name", "cpu"), true),
             (unlike("_name", "^c"), false),

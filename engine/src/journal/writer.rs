@@ -562,10 +562,15 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// What a failed write, sync or change of names means: read-only from now on, unless the disk was merely full.
+    /// What a failed write, sync or change of names means: read-only from now on, unless the disk was merely full, or the
+    /// process had no descriptor left for another file.
     fn refuse(&self, error: Error) -> Error {
-        if matches!(error, Error::DiskFull { .. }) {
-            return error;
+        match error {
+            Error::DiskFull { .. } => return error,
+            Error::Io { errno: libc::EMFILE | libc::ENFILE, .. } => {
+                return Error::Full { what: "the table of open files".into() };
+            }
+            _ => {}
         }
         let reason = format!("journal {}: {error}", self.folder);
         let refusal = Error::ReadOnly { reason };

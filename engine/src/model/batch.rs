@@ -4,9 +4,14 @@
 //! lengths are checked once, in [`Batch::from_bytes`]. Series and rows are told by their difference to the one before, so
 //! they are read in order only.
 
-use super::field::{FieldType, Value};
-use super::series_key;
-use super::varint::{put_varint, take_varint, take_varints, unzigzag, write_varints, zigzag};
+mod builder;
+mod values;
+
+pub use builder::{BatchBuilder, shared_prefix};
+pub use values::{copy_values, put_value, take_value, value_length};
+
+use super::field::FieldType;
+use super::varint::{take_varint, take_varints, unzigzag};
 use super::versions::Version;
 use crate::index::active::KEY_BYTES_MAX;
 
@@ -16,8 +21,6 @@ const MAGIC: u16 = 0x4254;
 const FORMAT: u8 = 2;
 /// Flag: no row has a field of another type than the one that was decided.
 const CHECKED: u8 = 1;
-/// Most bytes of a row before its values: four varints.
-const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;
 /// Least bytes of a series before its key: hash, and the two lengths of the key.
 const SERIES_BYTES_MIN: usize = 8 + 2;
 
@@ -94,7 +97,7 @@ impl Batch {
         let mut rest = &self.bytes[self.rows_at as usize..];
         let (mut before, mut times) = (RowStart::default(), NO_TIMES);
         // Rows of one shape mostly follow each other: whether its values always have the same length is looked up once.
-        let (mut last_shape, mut fixed_length) = (u32::MAX, None);
+        let (mut last_shape, mut fixed_length, mut integers) = (u32::MAX, None, None);
         for _ in 0..header.rows {
             let (row, after) = take_row(rest, &mut before).ok_or(BatchError("row"))?;
             if row.series >= header.series || row.shape as usize >= self.shapes.len() {
@@ -102,8 +105,11 @@ impl Batch {
             }
             if row.shape != last_shape {
                 (last_shape, fixed_length) = (row.shape, values_length(self.shape(row.shape)));
+                integers = integer_count(self.shape(row.shape));
             }
-            if fixed_length != Some(row.values.len()) {
+            let is_sound = fixed_length == Some(row.values.len())
+                || integers.is_some_and(|count| are_integers(row.values, count));
+            if !is_sound {
                 check_values(self.shape(row.shape), row.values)?;
             }
             times = with_time(times, row.timestamp);
@@ -155,6 +161,12 @@ impl Batch {
     /// (hybrid clock, node): the greater wins.
     pub fn version(&self) -> Version {
         (le_u64(&self.bytes, 8), le_u64(&self.bytes, 16))
+    }
+
+    /// Of a batch that nobody has seen yet.
+    pub fn set_version(&mut self, (clock, node): Version) {
+        self.bytes[8..16].copy_from_slice(&clock.to_le_bytes());
+        self.bytes[16..24].copy_from_slice(&node.to_le_bytes());
     }
 
     /// The version of a batch that is not read otherwise; `None` when the bytes are too short for one.
@@ -332,269 +344,25 @@ impl<'a> ShapeRef<'a> {
     }
 }
 
-/// Collects points of one shard and writes them as a batch.
-///
-/// The caller keeps its own map from keys to the positions that [`add_series`](Self::add_series) and
-/// [`add_shape`](Self::add_shape) return.
-#[derive(Debug, Default)]
-pub struct BatchBuilder {
-    /// Room for the header, then the series table: what the batch begins with. Empty before the first series.
-    head: Vec<u8>,
-    series_count: u32,
-    shapes: Vec<u8>,
-    shape_count: u32,
-    /// The rows are the first `rows_length` bytes.
-    rows: Vec<u8>,
-    rows_length: usize,
-    row_count: u32,
-    /// Key of the last series, and the last row.
-    key: Vec<u8>,
-    before: RowStart,
-    /// Of all rows, when there is one.
-    times: (i64, i64),
-    /// Bytes of the last batch, which the next one will probably have, too.
-    expected: usize,
-}
-
-impl BatchBuilder {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.row_count == 0
-    }
-
-    pub fn row_count(&self) -> usize {
-        self.row_count as usize
-    }
-
-    /// Bytes the finished batch will have.
-    pub fn byte_len(&self) -> usize {
-        self.head.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length
-    }
-
-    /// Adds a series that is not in the table yet; its position.
-    #[inline]
-    pub fn add_series(&mut self, hash: u64, key: &[u8]) -> u32 {
-        debug_assert_eq!(hash, series_key::hash(key), "BUG: a series with another series' hash");
-        if self.head.is_empty() {
-            self.begin();
-        }
-        let shared = shared_prefix(&self.key, key);
-        let rest = &key[shared..];
-        self.head.extend_from_slice(&hash.to_le_bytes());
-        match (shared, rest.len()) {
-            // Two small varints in one go.
-            (0..0x80, 0..0x80) => {
-                self.head.extend_from_slice(&(shared as u16 | (rest.len() as u16) << 8).to_le_bytes());
-            }
-            _ => {
-                [shared, rest.len()].into_iter().for_each(|length| put_varint(&mut self.head, length as u64))
-            }
-        }
-        self.head.extend_from_slice(rest);
-        self.key.truncate(shared);
-        self.key.extend_from_slice(rest);
-        self.series_count += 1;
-        self.series_count - 1
-    }
-
-    /// Adds a shape that is not in the table yet; its position. Names are unescaped and at most 65,535 bytes.
-    pub fn add_shape<'a>(
-        &mut self,
-        measurement: &[u8],
-        fields: impl ExactSizeIterator<Item = (FieldType, &'a [u8])>,
-    ) -> u32 {
-        self.shapes.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
-        self.shapes.extend_from_slice(measurement);
-        self.shapes.extend_from_slice(&(fields.len() as u16).to_le_bytes());
-        for (field_type, name) in fields {
-            self.shapes.push(field_type as u8);
-            self.shapes.extend_from_slice(&(name.len() as u16).to_le_bytes());
-            self.shapes.extend_from_slice(name);
-        }
-        self.shape_count += 1;
-        self.shape_count - 1
-    }
-
-    /// Adds a row whose values are already encoded in the order of the shape.
-    #[inline]
-    pub fn add_row(&mut self, series: u32, shape: u32, timestamp: i64, values: &[u8]) {
-        let room = self.rows_length + ROW_HEADER_MAX + values.len();
-        if self.rows.len() < room {
-            self.rows.resize(2 * room, 0);
-        }
-        let out = &mut self.rows[self.rows_length..];
-        let mut length = 0;
-        let step = i64::from(series) - i64::from(self.before.series);
-        let time_step = timestamp.wrapping_sub(self.before.timestamp);
-        let numbers = [zigzag(step), u64::from(shape), zigzag(time_step), values.len() as u64];
-        write_varints(out, &mut length, numbers);
-        copy_values(&mut out[length..length + values.len()], values);
-        self.before = RowStart { series: series.wrapping_add(1), timestamp };
-        self.times = with_time(if self.row_count == 0 { NO_TIMES } else { self.times }, timestamp);
-        self.rows_length += length + values.len();
-        self.row_count += 1;
-    }
-
-    #[cold]
-    fn begin(&mut self) {
-        self.head.reserve(self.expected.max(HEADER_BYTES));
-        self.head.resize(HEADER_BYTES, 0);
-    }
-
-    /// Writes the batch and leaves the builder empty.
-    pub fn finish(&mut self, version: u64, node: u64) -> Batch {
-        if self.head.is_empty() {
-            self.begin();
-        }
-        let length = self.byte_len();
-        // Nothing but the rows is copied: keys are most of a batch of many series.
-        let mut bytes = std::mem::take(&mut self.head);
-        let series_bytes = bytes.len() - HEADER_BYTES;
-        let header = Header {
-            length: length as u32,
-            series: self.series_count,
-            shapes: self.shape_count,
-            rows: self.row_count,
-            series_bytes: series_bytes as u32,
-            shape_bytes: self.shapes.len() as u32,
-            row_bytes: self.rows_length as u32,
-        };
-        bytes[..HEADER_BYTES].copy_from_slice(&header.to_bytes(version, node));
-        bytes.reserve_exact(length - bytes.len());
-        bytes.extend_from_slice(&self.shapes);
-        bytes.extend_from_slice(&self.rows[..self.rows_length]);
-        // Batches are accounted for by their length.
-        if bytes.capacity() - length > length / 4 {
-            bytes.shrink_to_fit();
-        }
-        let batch = Batch {
-            shapes: positions(self.shape_count, HEADER_BYTES + series_bytes, |at| shape_length(&bytes[at..])),
-            rows_at: (HEADER_BYTES + series_bytes + self.shapes.len()) as u32,
-            times: if self.row_count == 0 { NO_TIMES } else { self.times },
-            bytes,
-        };
-        self.expected = length;
-        self.clear();
-        batch
-    }
-
-    pub fn clear(&mut self) {
-        self.head.clear();
-        self.shapes.clear();
-        self.rows_length = 0;
-        self.key.clear();
-        self.before = RowStart::default();
-        (self.series_count, self.shape_count, self.row_count) = (0, 0, 0);
-    }
-}
-
 /// Version and number of rows of a batch's bytes, for those who only keep them.
 pub fn outline(batch: &[u8]) -> Option<(u64, u64)> {
     Header::read(batch).ok().map(|header| (le_u64(batch, 8), u64::from(header.rows)))
 }
 
-fn positions(count: u32, start: usize, length_at: impl Fn(usize) -> usize) -> Vec<u32> {
-    let mut at = start;
-    (0..count)
-        .map(|_| {
-            let here = at as u32;
-            at += length_at(at);
-            here
-        })
-        .collect()
+/// How many fields a shape has, if all are integers.
+fn integer_count(shape: ShapeRef<'_>) -> Option<usize> {
+    let mut types = shape.fields().map(|(field_type, _)| field_type);
+    let are_integers = types.all(|field_type| matches!(field_type, FieldType::Integer | FieldType::Unsigned));
+    are_integers.then(|| shape.fields().count())
 }
 
-fn shape_length(shape: &[u8]) -> usize {
-    let mut at = 4 + le_u16(shape, 0) as usize;
-    for _ in 0..le_u16(shape, at - 2) {
-        at += 3 + le_u16(shape, at + 1) as usize;
-    }
-    at
-}
-
-/// Appends one value as it stands in a row.
-pub fn put_value(out: &mut Vec<u8>, value: &Value) {
-    match value {
-        Value::Float(value) => out.extend_from_slice(&value.to_le_bytes()),
-        Value::Integer(value) => put_varint(out, zigzag(*value)),
-        Value::Unsigned(value) => put_varint(out, *value),
-        Value::Boolean(value) => out.push(u8::from(*value)),
-        Value::String(value) => {
-            put_varint(out, value.len() as u64);
-            out.extend_from_slice(value);
-        }
-    }
-}
-
-/// Takes one value of a row off the front of `bytes`; `None` when they are too short or malformed.
-pub fn take_value(bytes: &mut &[u8], field_type: FieldType) -> Option<Value> {
-    Some(match field_type {
-        FieldType::Float => {
-            let (head, rest) = bytes.split_first_chunk::<8>()?;
-            *bytes = rest;
-            Value::Float(f64::from_le_bytes(*head))
-        }
-        FieldType::Integer => Value::Integer(unzigzag(take_varint(bytes)?)),
-        FieldType::Unsigned => Value::Unsigned(take_varint(bytes)?),
-        FieldType::Boolean => {
-            let (head, rest) = bytes.split_first()?;
-            *bytes = rest;
-            Value::Boolean(*head != 0)
-        }
-        FieldType::String => {
-            let length = usize::try_from(take_varint(bytes)?).ok()?;
-            let (head, rest) = bytes.split_at_checked(length)?;
-            *bytes = rest;
-            Value::String(head.to_vec())
-        }
-    })
-}
-
-/// Length of the prefix two keys share.
-#[inline]
-pub fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
-    let mut at = 0;
-    // Neighbouring keys share much: eight bytes at a time.
-    while let (Some(left), Some(right)) = (a[at..].first_chunk::<8>(), b[at..].first_chunk::<8>()) {
-        let differs = u64::from_le_bytes(*left) ^ u64::from_le_bytes(*right);
-        if differs != 0 {
-            return at + differs.trailing_zeros() as usize / 8;
-        }
-        at += 8;
-    }
-    at + a[at..].iter().zip(&b[at..]).take_while(|(a, b)| a == b).count()
-}
-
-/// Copies the values of a row: a single number, the most common one, without a call.
-#[inline]
-pub fn copy_values(to: &mut [u8], values: &[u8]) {
-    match (to.first_chunk_mut::<8>(), values.first_chunk::<8>()) {
-        (Some(to), Some(number)) if values.len() == 8 => *to = *number,
-        _ => to.copy_from_slice(values),
-    }
-}
-
-/// Bytes the first value of `values` takes; `None` when malformed.
-#[inline]
-pub fn value_length(values: &[u8], field_type: FieldType) -> Option<usize> {
-    let length = match field_type {
-        FieldType::Float => 8,
-        FieldType::Boolean => 1,
-        FieldType::Integer | FieldType::Unsigned => {
-            let mut rest = values;
-            take_varint(&mut rest)?;
-            values.len() - rest.len()
-        }
-        FieldType::String => {
-            let mut rest = values;
-            let length = usize::try_from(take_varint(&mut rest)?).ok()?;
-            (values.len() - rest.len()).checked_add(length)?
-        }
-    };
-    (length <= values.len()).then_some(length)
+/// Whether the values are so many integers; `false` of some that are very long, too. Looks at all bytes at once.
+fn are_integers(values: &[u8], count: usize) -> bool {
+    let is_end = |byte: &u8| *byte < 0x80;
+    // None of them can be longer than nine bytes then, and those are always sound.
+    values.len() <= count + 8
+        && values.last().is_some_and(is_end)
+        && values.iter().filter(|byte| is_end(byte)).count() == count
 }
 
 struct Header {

@@ -117,6 +117,32 @@ pub enum ColumnData {
     String(StringColumn),
 }
 
+impl ColumnData {
+    pub fn field_type(&self) -> FieldType {
+        match self {
+            Self::Float(_) => FieldType::Float,
+            Self::Integer(_) => FieldType::Integer,
+            Self::Unsigned(_) => FieldType::Unsigned,
+            Self::Boolean(_) => FieldType::Boolean,
+            Self::String(_) => FieldType::String,
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        match self {
+            Self::Float(values) => values.len(),
+            Self::Integer(values) => values.len(),
+            Self::Unsigned(values) => values.len(),
+            Self::Boolean(values) => values.len(),
+            Self::String(values) => values.len(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
 /// One column of some rows. `present` is `None` when every row has a value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Column {
@@ -149,23 +175,11 @@ impl Column {
     }
 
     pub fn field_type(&self) -> FieldType {
-        match self.data {
-            ColumnData::Float(_) => FieldType::Float,
-            ColumnData::Integer(_) => FieldType::Integer,
-            ColumnData::Unsigned(_) => FieldType::Unsigned,
-            ColumnData::Boolean(_) => FieldType::Boolean,
-            ColumnData::String(_) => FieldType::String,
-        }
+        self.data.field_type()
     }
 
     pub fn len(&self) -> usize {
-        match &self.data {
-            ColumnData::Float(values) => values.len(),
-            ColumnData::Integer(values) => values.len(),
-            ColumnData::Unsigned(values) => values.len(),
-            ColumnData::Boolean(values) => values.len(),
-            ColumnData::String(values) => values.len(),
-        }
+        self.data.len()
     }
 
     pub fn is_empty(&self) -> bool {

@@ -21,6 +21,15 @@ use super::time::TimeRange;
 /// (hybrid clock, node) of a batch or a delete: the greater wins.
 pub type Version = (u64, u64);
 
+/// The greatest version that is less than this one.
+pub fn last_before((clock, node): Version) -> Version {
+    match (clock, node) {
+        (0, 0) => (0, 0),
+        (_, 0) => (clock - 1, u64::MAX),
+        _ => (clock, node - 1),
+    }
+}
+
 /// How the versions of rows are named, and how those of single fields begin.
 const NAME: &[u8] = b"\n";
 
@@ -169,6 +178,52 @@ impl Rows {
                 at += 1;
             }
         }
+        self.put_versions(of_rows, of_values);
+    }
+
+    /// Leaves the values whose versions are within `span`, each with its version. One without is the newest of all that came before
+    /// `settled`: it stays if that is behind the start, with the last version before it.
+    pub fn keep_within(&mut self, span: &Range<Version>, settled: Version) {
+        let (versions, since, end) = (Versions::of(self), to_bytes(span.start), to_bytes(span.end));
+        let last_settled = to_bytes(last_before(settled));
+        let mut newest: Vec<&[u8]> = vec![&[]; self.len()];
+        let (mut fields, mut columns, mut of_values) = (Vec::new(), Vec::new(), Vec::new());
+        for (at, column) in self.columns.iter().enumerate() {
+            if is_version(&self.fields[at].name) {
+                continue;
+            }
+            let mut left = Column::empty(column.field_type());
+            let mut kept: Vec<&[u8]> = Vec::with_capacity(self.len());
+            for (row, newest) in newest.iter_mut().enumerate() {
+                let version = versions.of_value(at, row);
+                let has_version = version.len() == since.len();
+                let version = if has_version { version } else { &last_settled[..] };
+                let is_within = version >= &since[..] && (!has_version || version < &end[..]);
+                let value = column.get(row).filter(|_| is_within);
+                left.push(value.as_ref());
+                kept.push(value.map_or(&[], |_| version));
+                *newest = (*newest).max(kept[row]);
+            }
+            fields.push(self.fields[at].clone());
+            columns.push(left);
+            of_values.push(kept);
+        }
+        let left: Vec<u32> = (0..self.len() as u32).filter(|&row| !newest[row as usize].is_empty()).collect();
+        let ends: Vec<u32> = (1..=left.len() as u32).collect();
+        let texts = |of: &dyn Fn(usize) -> Option<Vec<u8>>| {
+            let mut column = Column::empty(FieldType::String);
+            left.iter().for_each(|&row| column.push_text(of(row as usize).as_deref()));
+            column
+        };
+        let of_rows = texts(&|row| Some(newest[row].to_vec()));
+        let of_values = of_values.iter().zip(&fields).map(|(kept, field): (_, &Field)| {
+            let is_other = |row: usize| !kept[row].is_empty() && kept[row] != newest[row];
+            (name_for(&field.name), texts(&|row| is_other(row).then(|| kept[row].to_vec())))
+        });
+        let of_values = of_values.collect();
+        let times = left.iter().map(|&row| self.times[row as usize]).collect();
+        self.columns = columns.iter().map(|column| column.gather_last(&left, &ends)).collect();
+        (self.times, self.fields) = (times, fields);
         self.put_versions(of_rows, of_values);
     }
 
@@ -341,6 +396,18 @@ mod tests {
             if rows.has_versions() && deleted.2 > 0 {
                 prop_assert_eq!(read(&older), left);
             }
+
+            // For another node: some versions, and those of all values.
+            let (mut part, since, end, settled) = (rows.clone(), deleted.2, forgotten.1, forgotten.0);
+            part.count_as((3, 1));
+            part.keep_within(&((since, 0)..(end, 0)), (settled, 0));
+            let known = |version: u64| if version == 0 { settled.saturating_sub(1) } else { version };
+            let is_within = |version: u64| known(version) >= since && (version == 0 || version < end);
+            let wanted = model.iter().filter(|(_, (version, _))| is_within(*version));
+            let wanted: Model =
+                wanted.map(|(key, (version, value))| (key.clone(), (known(*version), *value))).collect();
+            prop_assert!(part.is_in_order());
+            prop_assert_eq!(read(&part), wanted);
 
             rows.forget_versions(&((forgotten.0, 0)..(forgotten.1, 0)));
             for (version, _) in model.values_mut() {

@@ -3,13 +3,18 @@
 //! Where nothing is deleted and no series are chosen, a file's schema and postings answer; otherwise the series are
 //! walked in key order, and one that is deleted whole is left out. Time is honoured by file and cache, not row by row.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::budget::Budget;
-use super::request::{CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanCost, TagFilter};
+use super::first::FirstSeries;
+use super::request::{
+    CatalogKind, CatalogReply, CatalogRequest, Expr, MeasurementSchema, ScanCost, SeriesOrder, TagFilter,
+};
 use super::source::{FoundSeries, Reads, ShardSources, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
 use crate::model::{FieldType, TimeRange, series_key};
 use crate::pace::Pace;
 use crate::pace::sorted::{let_go, sorted};
@@ -39,15 +44,29 @@ pub async fn catalog_over<D: Disk>(
     reservation: Option<Reservation>,
 ) -> Result<CatalogReply> {
     let (budget, pace) = (Budget::new(request.budget_bytes, reservation), Pace::new());
-    let measurements = match &request.measurements {
+    let mut measurements: BTreeSet<Vec<u8>> = match &request.measurements {
         Some(names) => names.iter().cloned().collect(),
         None => measurements_of(&shards, request.time, &pace).await?,
     };
+    // A condition on the name alone is answered here: no other measurement is opened, and no series need be walked.
+    let by_name;
+    let mut request = request;
+    if let Some(filter) = &request.series
+        && let matcher = TagMatcher::new(filter)?
+        && matcher.matches_value(MEASUREMENT, b"").is_some()
+    {
+        measurements.retain(|name| matcher.matches_value(MEASUREMENT, name) == Some(true));
+        by_name = CatalogRequest { series: None, ..request.clone() };
+        request = &by_name;
+    }
     let asking = Asking { shards, request, budget, pace };
     Ok(match &request.what {
         CatalogKind::Measurements => CatalogReply::Measurements(asking.measurements(&measurements).await?),
         CatalogKind::Schema => CatalogReply::Schema(asking.schemas(&measurements).await?),
         CatalogKind::Series => CatalogReply::Series(asking.series(&measurements).await?),
+        CatalogKind::FirstSeries { order, rows } => {
+            CatalogReply::Series(asking.first_series(&measurements, order, rows.as_ref()).await?)
+        }
         CatalogKind::TagValues { keys } => {
             CatalogReply::TagValues(asking.tag_values(&measurements, keys).await?)
         }
@@ -239,6 +258,24 @@ impl<D: Disk> Asking<'_, D> {
         Ok(keys)
     }
 
+    async fn first_series(
+        &self,
+        names: &BTreeSet<Vec<u8>>,
+        order: &SeriesOrder,
+        rows: Option<&Expr>,
+    ) -> Result<Vec<Vec<u8>>> {
+        let mut first = FirstSeries::new(order, rows, self.limit(), &self.budget)?;
+        for name in names {
+            // Those of later measurements come later.
+            if *order == SeriesOrder::Tags && first.is_full() {
+                break;
+            }
+            let sources = self.open(name).await?;
+            self.each_series(&sources, |found| first.offer(found.key).map(|()| true)).await?;
+        }
+        Ok(first.into_keys())
+    }
+
     async fn tag_values(
         &self,
         names: &BTreeSet<Vec<u8>>,
@@ -247,21 +284,13 @@ impl<D: Disk> Asking<'_, D> {
         let mut found = Vec::new();
         let keys: BTreeSet<&Vec<u8>> = keys.iter().collect();
         for name in names {
-            if found.len() >= self.limit() {
-                break;
-            }
             let sources = self.open(name).await?;
-            let mut values: BTreeSet<(Vec<u8>, Vec<u8>)> = BTreeSet::new();
-            let mut held = 0u64;
-            let mut add = |key: &[u8], values: &mut BTreeSet<(Vec<u8>, Vec<u8>)>| -> Result<()> {
+            let mut values =
+                FirstValues { pairs: BTreeSet::new(), count_max: self.limit(), budget: &self.budget };
+            let add = |key: &[u8], values: &mut FirstValues<'_>| -> Result<()> {
                 for (tag, value) in series_key::tags(key) {
                     if keys.iter().any(|wanted| wanted.as_slice() == tag.as_ref()) {
-                        let pair = (tag.into_owned(), value.into_owned());
-                        let bytes = ITEM_BYTES + (pair.0.len() + pair.1.len()) as u64;
-                        if values.insert(pair) {
-                            self.budget.take(bytes)?;
-                            held += bytes;
-                        }
+                        values.offer(tag, value)?;
                     }
                 }
                 Ok(())
@@ -284,18 +313,13 @@ impl<D: Disk> Asking<'_, D> {
                 result?;
                 for key in &keys {
                     for value in sources.tag_values_of_files(key, self.limit()).await? {
-                        let bytes = ITEM_BYTES + (key.len() + value.len()) as u64;
-                        if values.insert(((*key).clone(), value)) {
-                            self.budget.take(bytes)?;
-                        }
+                        values.offer(key.as_slice().into(), value.into())?;
                     }
                 }
             }
-            found.reserve(values.len().min(self.limit() - found.len()));
-            for (key, value) in values {
-                if found.len() < self.limit() {
-                    found.push((name.clone(), key, value));
-                }
+            found.reserve(values.pairs.len());
+            for (key, value) in values.pairs {
+                found.push((name.clone(), key, value));
                 self.pace.spent(NAME_NS).await;
             }
         }
@@ -318,5 +342,29 @@ impl<D: Disk> Asking<'_, D> {
             }
         }
         Ok(cost)
+    }
+}
+
+/// The first tag values of a measurement, with their keys.
+struct FirstValues<'a> {
+    pairs: BTreeSet<(Vec<u8>, Vec<u8>)>,
+    count_max: usize,
+    budget: &'a Budget,
+}
+
+impl FirstValues<'_> {
+    fn offer(&mut self, key: Cow<'_, [u8]>, value: Cow<'_, [u8]>) -> Result<()> {
+        let bytes = |(key, value): &(Vec<u8>, Vec<u8>)| ITEM_BYTES + (key.len() + value.len()) as u64;
+        let pair = (key.into_owned(), value.into_owned());
+        let taken = bytes(&pair);
+        if !self.pairs.insert(pair) {
+            return Ok(());
+        }
+        if self.pairs.len() > self.count_max
+            && let Some(last) = self.pairs.pop_last()
+        {
+            self.budget.give_back(bytes(&last));
+        }
+        self.budget.take(taken)
     }
 }

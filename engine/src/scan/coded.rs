@@ -128,6 +128,11 @@ impl Coded for CatalogKind {
                 keys.put(out);
             }
             Self::Cost => out.push(4),
+            Self::FirstSeries { order, rows } => {
+                out.push(5);
+                order.put(out);
+                rows.put(out);
+            }
         }
     }
 
@@ -138,7 +143,28 @@ impl Coded for CatalogKind {
             2 => Self::Series,
             3 => Self::TagValues { keys: Coded::take(bytes)? },
             4 => Self::Cost,
+            5 => Self::FirstSeries { order: Coded::take(bytes)?, rows: Coded::take(bytes)? },
             _ => return Err(Malformed("kind of a question")),
+        })
+    }
+}
+
+impl Coded for SeriesOrder {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Tags => out.push(0),
+            Self::TagSets(names) => {
+                out.push(1);
+                names.put(out);
+            }
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(match take_byte(bytes)? {
+            0 => Self::Tags,
+            1 => Self::TagSets(Coded::take(bytes)?),
+            _ => return Err(Malformed("order of series")),
         })
     }
 }

@@ -19,6 +19,7 @@ pub mod catalog;
 pub mod coded;
 pub mod cursor;
 pub mod filter;
+pub mod first;
 pub mod fold;
 pub mod gather;
 pub mod in_order;

@@ -270,10 +270,21 @@ pub enum CatalogKind {
     Schema,
     /// Series keys.
     Series,
-    /// Distinct values of these tag keys per measurement.
+    /// Keys of the first series in an order, of those that share their place in it one. `rows`: only of series whose rows may
+    /// pass.
+    FirstSeries { order: SeriesOrder, rows: Option<Expr> },
+    /// Distinct values of these tag keys per measurement; the limit is that of each.
     TagValues { keys: Vec<Vec<u8>> },
     /// Counts for EXPLAIN: series, files, blocks, bytes.
     Cost,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum SeriesOrder {
+    /// By measurement and tags as they are, not as keys escape them.
+    Tags,
+    /// By their tag sets of these names: see [`tag_set_place`](super::first::tag_set_place).
+    TagSets(Vec<Vec<u8>>),
 }
 
 #[derive(Debug, Clone, PartialEq)]

@@ -3,9 +3,12 @@
 use futures_lite::future::{block_on, poll_once};
 
 use super::*;
+use crate::cache::{Cache, Part};
 use crate::disk::sim::SimDisk;
 use crate::model::batch::put_value;
 use crate::model::{BatchBuilder, SeriesKey, ShardGroupId, Value};
+use crate::model::{FieldType, TimeRange};
+use crate::pace::Pace;
 
 fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = i64>, sign: i64) {
     let (key, mut builder) = (SeriesKey::build(b"m", &[]), BatchBuilder::new());

@@ -70,6 +70,7 @@ impl<D: Disk> Store<D> {
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
         self.placed().await?;
         let _inside = inner.structure.enter().await;
+        self.forget_outgoing(now_ns);
         self.remove_replaced().await?;
         if let Some(shard) = self.pressing() {
             shard.seal_but_for_late(self.unfinished());
@@ -226,6 +227,7 @@ impl<D: Disk> Store<D> {
         if let Some(meta) = &meta {
             manifest.files.push(entry_of(id, LEVEL_SNAPSHOT, meta, &settled));
         }
+        self.note_settled(&mut manifest, settled.end);
         for (wal_id, sequence) in shard.sealed_through() {
             manifest.set_replayed(wal_id, sequence);
         }
@@ -322,6 +324,7 @@ impl<D: Disk> Store<D> {
         if let Some(meta) = &meta {
             manifest.files.insert(at, entry_of(id, level, meta, &settled));
         }
+        self.note_settled(&mut manifest, settled.end);
         for (_, files) in &mut manifest.tombstones {
             files.retain(|file| !inputs.contains(file));
         }
@@ -338,7 +341,12 @@ impl<D: Disk> Store<D> {
     }
 
     /// Switches the manifest; files it no longer names go when their last reader has.
-    async fn replace_files(&self, shard: &Rc<Shard<D>>, set: &FileSet<D>, manifest: Manifest) -> Result<()> {
+    pub(super) async fn replace_files(
+        &self,
+        shard: &Rc<Shard<D>>,
+        set: &FileSet<D>,
+        manifest: Manifest,
+    ) -> Result<()> {
         let inner = &*self.0;
         let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.folder, &inner.block_cache)?;
         shard.prepare(&next, set).await;

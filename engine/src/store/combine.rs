@@ -111,6 +111,7 @@ impl<D: Disk> Store<D> {
             return Ok(());
         }
         manifest.files = meta.iter().map(|meta| entry_of(id, LEVEL_FULL, meta, &settled)).collect();
+        self.note_settled(&mut manifest, settled.end);
         for (wal_id, sequence) in shard.sealed_through() {
             manifest.set_replayed(wal_id, sequence);
         }

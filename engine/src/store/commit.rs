@@ -117,6 +117,10 @@ impl<D: Disk> Store<D> {
         if writes.iter().any(|write| inner.dropped.borrow().contains(&write.shard)) {
             return Err(Error::Closed);
         }
+        self.know_files(&writes).await?;
+        if writes.iter().any(|write| self.has_been_here(write)) {
+            return Box::pin(self.write_new(writes, now_ns)).await;
+        }
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
         let bytes: usize = writes.iter().map(|write| write.batch.as_bytes().len()).sum();
         let room = self.reserve_room(room_of(&writes)).inspect_err(|_| {
@@ -140,6 +144,19 @@ impl<D: Disk> Store<D> {
         }
         self.enqueue(Work::Write { writes, refused }, bytes, Some(room)).await?;
         Ok(outcomes)
+    }
+
+    /// Writes what has not been here before.
+    async fn write_new(&self, writes: Vec<ShardWrite>, now_ns: u64) -> Result<Vec<WriteOutcome>> {
+        let are_new: Vec<bool> = writes.iter().map(|write| !self.has_been_here(write)).collect();
+        let new: Vec<_> =
+            writes.into_iter().zip(&are_new).filter_map(|(write, is_new)| is_new.then_some(write)).collect();
+        let written = if new.is_empty() { Vec::new() } else { self.write(new, now_ns).await? };
+        let mut written = written.into_iter();
+        Ok(are_new
+            .iter()
+            .map(|is_new| is_new.then(|| written.next()).flatten().unwrap_or_default())
+            .collect())
     }
 
     fn reserve_room(&self, bytes: u64) -> Result<Reservation> {

@@ -35,7 +35,7 @@ impl<D: Disk> Store<D> {
         self.watch(self.delete_rows(request, now_ns).await)
     }
 
-    async fn delete_rows(&self, request: DeleteRequest, now_ns: u64) -> Result<()> {
+    pub(super) async fn delete_rows(&self, request: DeleteRequest, now_ns: u64) -> Result<()> {
         let inner = &*self.0;
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
         let DeleteRequest { shards, measurement, series, time, version } = request;

@@ -119,6 +119,9 @@ impl<D: Disk> Store<D> {
                 if let Entry::Write { batch, .. } = entry {
                     let clock = Batch::version_of(batch).map_or(0, |(clock, _)| clock);
                     inner.replayed_clock.set(inner.replayed_clock.get().max(clock));
+                    if self.has_peers() && wal_id != inner.options.wal_id {
+                        inner.inherited.borrow_mut().note(shard, batch);
+                    }
                 }
                 match (inner.options.placement)(shard) {
                     Placement::Here => {

@@ -9,6 +9,7 @@ use super::Store;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::ShardId;
+use crate::scan::request::ShardRef;
 use crate::tsm::Scrub;
 
 /// A terabyte a core takes three days; it costs a core about a hundredth of its time.
@@ -133,6 +134,15 @@ impl<D: Disk> Store<D> {
         };
         stats.scrub_bytes += bytes;
         bytes.max(PIECE_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
+    }
+
+    /// Shards in whose files damage was found since the last call, by whoever read them.
+    pub fn take_damaged(&self) -> Vec<ShardRef> {
+        let (files, shards) = (self.0.block_cache.take_damaged(), self.0.shards.borrow());
+        let is_damaged =
+            |folder: &str| files.iter().any(|file| file.rsplit_once('/').is_some_and(|(of, _)| of == folder));
+        let damaged = shards.values().filter(|shard| !files.is_empty() && is_damaged(&shard.folder));
+        damaged.map(|shard| ShardRef { shard: shard.id, group: shard.group }).collect()
     }
 
     /// The next damage that was found and not taken yet.

@@ -15,11 +15,15 @@
 
 use std::ops::Range;
 
-use super::Store;
+use hashbrown::HashSet;
+
+use super::{ShardWrite, Store};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::Plan;
 use crate::disk::Disk;
-use crate::model::{Batch, BatchBuilder, TimeRange, Version};
+use crate::error::Result;
+use crate::model::{Batch, BatchBuilder, ShardId, TimeRange, Version};
+use crate::scan::request::ShardRef;
 use crate::shard::{FileSet, Shard, Unfinished};
 
 /// The mark of a node without peers.
@@ -51,12 +55,39 @@ impl<D: Disk> Store<D> {
         }
     }
 
+    /// Since the start.
+    pub fn values_written(&self) -> u64 {
+        self.0.stats.borrow().values_written
+    }
+
+    /// Shards of which older rows are still to come, as files of another node ([`Store::take_copy`]): until then every row keeps its
+    /// version, and every delete is remembered.
+    pub fn set_joining(&self, joining: HashSet<ShardId>) {
+        let before = self.0.joining.replace(joining);
+        self.let_back();
+        for shard in before.difference(&self.0.joining.borrow()) {
+            if let Some(shard) = self.0.shards.borrow().get(shard) {
+                shard.wants_plan.set(true);
+            }
+        }
+        self.0.background.raise();
+    }
+
+    /// Shards that left this node and join it again take writes when nothing is left of what was here before.
+    pub(super) fn let_back(&self) {
+        let inner = &*self.0;
+        let (joining, mut removed) = (inner.joining.borrow(), inner.removed.borrow_mut());
+        for shard in joining.iter().filter(|shard| removed.remove(*shard)) {
+            inner.dropped.borrow_mut().remove(shard);
+        }
+    }
+
     pub(super) fn has_peers(&self) -> bool {
         self.0.mark.get() != MARK_ALONE
     }
 
     /// The least version that may still come. What waits for its place since the start counts as not here.
-    fn mark(&self) -> Version {
+    pub(super) fn mark(&self) -> Version {
         let inner = &*self.0;
         let is_complete = !self.has_peers() || !inner.backlog.borrow().is_open();
         if is_complete { (inner.mark.get(), 0) } else { (0, 0) }
@@ -64,6 +95,9 @@ impl<D: Disk> Store<D> {
 
     /// No row of a lesser version comes into a file later than what is written now; `with_sealed`: the sealed generation does.
     pub(super) fn settled(&self, shard: &Shard<D>, with_sealed: bool) -> Version {
+        if self.0.joining.borrow().contains(&shard.id) {
+            return (0, 0);
+        }
         shard.version_min(with_sealed).map_or(self.mark(), |version| version.min(self.mark()))
     }
 
@@ -88,9 +122,46 @@ impl<D: Disk> Store<D> {
         Some(Unfinished { wal_id: self.0.options.wal_id, sequence, version_min })
     }
 
+    /// Reads of the shards of some writes, once, what files they have: only that says what has been here.
+    pub(super) async fn know_files(&self, writes: &[ShardWrite]) -> Result<()> {
+        for write in writes.iter().filter(|_| self.has_peers()) {
+            let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
+            if shard.known_files().is_none() {
+                shard.file_set(&self.0.disk, &self.0.block_cache).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a write that comes has been here before, as one does that was sent twice. What it was compared with then may be gone:
+    /// it must not be compared again.
+    pub(super) fn has_been_here(&self, write: &ShardWrite) -> bool {
+        let version = write.batch.version();
+        let in_files = || {
+            let shards = self.0.shards.borrow();
+            let files = shards.get(&write.shard).and_then(|shard| shard.known_files());
+            files.is_some_and(|files| version < files.manifest.settled)
+        };
+        self.has_peers() && (version < (self.0.mark.get(), 0) || in_files())
+    }
+
+    /// All of a lesser version that belongs into the shard has been there, and may have lost its versions in the files.
+    pub async fn settled_in(&self, shard: ShardRef) -> Result<Version> {
+        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        Ok(shard.file_set(&inner.disk, &inner.block_cache).await?.manifest.settled)
+    }
+
+    /// The manifest's files lack versions before this one.
+    pub(super) fn note_settled(&self, manifest: &mut Manifest, settled: Version) {
+        if self.has_peers() {
+            manifest.settled = manifest.settled.max(settled);
+        }
+    }
+
     /// Lets deletes go that mask no file, once none of the rows can come that they are about; whether there were any.
     pub(super) fn forget_deletes(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
         let (settled, before) = (self.settled(shard, true), manifest.tombstones.len());
+        self.note_settled(manifest, settled);
         manifest.tombstones.retain(|(predicate, files)| {
             !files.is_empty() || predicate.before.is_some_and(|before| before > settled)
         });

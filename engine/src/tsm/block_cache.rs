@@ -8,6 +8,7 @@ use super::open_file::OpenFiles;
 use super::tag_page::TagPage;
 use hashbrown::HashMap;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 /// Something read from a file and found whole, or written to it.
@@ -59,6 +60,9 @@ const ENTRY_BYTES: usize = 96;
 /// but a server that is only written to is not to grow by it.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
 
+/// Damaged files that are remembered until somebody asks for them. Others are found again when they are read again.
+const DAMAGED_MAX: usize = 1_000;
+
 #[derive(Debug, Default)]
 pub struct BlockCache {
     inner: RefCell<Inner>,
@@ -69,6 +73,8 @@ pub struct BlockCache {
     misses: Cell<u64>,
     /// What is not in it is read from these.
     open_files: Rc<OpenFiles>,
+    /// Paths of files in which damage was found.
+    damaged: RefCell<BTreeSet<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +105,18 @@ impl BlockCache {
     /// The files its core reads.
     pub fn open_files(&self) -> &Rc<OpenFiles> {
         &self.open_files
+    }
+
+    pub fn note_damage(&self, path: &str) {
+        let mut damaged = self.damaged.borrow_mut();
+        if damaged.len() < DAMAGED_MAX {
+            damaged.insert(path.to_owned());
+        }
+    }
+
+    /// Files in which damage was found since the last call.
+    pub fn take_damaged(&self) -> BTreeSet<String> {
+        self.damaged.take()
     }
 
     /// A number for a file that is opened now, never given again.

@@ -152,10 +152,9 @@ impl<D: Disk> TsmReader<D> {
     /// Opens a file: one read, two when its top level is big.
     pub async fn open(disk: &D, path: &str, cache: Rc<BlockCache>) -> Result<Self> {
         let file = OpenFile::open(disk, path, cache.open_files()).await?;
-        let corrupted = |offset, what: DecodeError| Error::Corrupted {
-            file: path.to_owned(),
-            offset,
-            what: what.0.to_owned(),
+        let corrupted = |offset, what: DecodeError| {
+            cache.note_damage(path);
+            Error::Corrupted { file: path.to_owned(), offset, what: what.0.to_owned() }
         };
         let length = file.length().await?;
         let tail_at = length.saturating_sub(TAIL_BYTES);
@@ -202,6 +201,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// The error for damage in this file.
     pub fn corrupted(&self, offset: u64, what: &str) -> Error {
+        self.inner.cache.note_damage(&self.inner.path);
         Error::Corrupted { file: self.inner.path.clone(), offset, what: what.to_owned() }
     }
 
@@ -488,7 +488,13 @@ impl<D: Disk> TsmReader<D> {
             return Err(self.corrupted(page.offset, "index page: number of series"));
         }
         let mut rest = blocks.as_slice();
-        while !rest.is_empty() {
+        while let Some(first) = rest.first() {
+            if first.is_inline {
+                let decoded = self.decode_inline(first, Wanted::All)?;
+                pace.spent((decoded.times.len() * (1 + decoded.columns.len())) as u64).await;
+                rest = &rest[1..];
+                continue;
+            }
             let run = self.read_run_bytes(rest).await?;
             for (bytes, block) in run.iter().zip(rest) {
                 let decoded = self.decode_block(block, bytes, Wanted::All)?;

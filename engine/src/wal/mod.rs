@@ -61,6 +61,8 @@ pub struct Wal<D: Disk> {
     journal: Journal<D>,
     options: WalOptions,
     watermarks: RefCell<Watermarks>,
+    /// See [`Wal::hold`].
+    held_from: Cell<u64>,
     /// Raised when there is upkeep to do, and on close.
     upkeep_wanted: Signal,
     is_closed: Cell<bool>,
@@ -82,6 +84,7 @@ impl<D: Disk> Wal<D> {
             journal,
             options,
             watermarks: RefCell::new(watermarks),
+            held_from: Cell::new(u64::MAX),
             upkeep_wanted: Signal::new(),
             is_closed: Cell::new(false),
             stats: Cell::new(WalStats::default()),
@@ -133,6 +136,13 @@ impl<D: Disk> Wal<D> {
     /// The shard is gone from this core, and nothing of it needs replay.
     pub fn forget_shard(&self, shard: ShardId) {
         self.snapshotted(shard, u64::MAX);
+    }
+
+    /// Records from this one on are kept for a while, whoever has their entries in files; not where that fills the WAL.
+    pub fn hold(&self, from: u64) {
+        if self.held_from.replace(from) < from {
+            self.upkeep_wanted.raise();
+        }
     }
 
     /// The lowest sequence of the shard that would need replay.
@@ -207,7 +217,8 @@ impl<D: Disk> Wal<D> {
 
     /// Whether [`Wal::rest`] would give room back: nothing in it needs replay, and its files take room.
     pub fn can_rest(&self) -> bool {
-        self.laggard().is_none() && self.journal.refusal().is_none() && !self.journal.is_resting()
+        let is_needed = self.laggard().is_some() || self.held_from.get() < self.journal.next_sequence();
+        !is_needed && self.journal.refusal().is_none() && !self.journal.is_resting()
     }
 
     /// Gives all room back: what an idle core does. What is left is one empty file, whose name carries the sequence on;
@@ -234,6 +245,9 @@ impl<D: Disk> Wal<D> {
 
     /// Sequences below need no replay.
     fn needed_from(&self) -> u64 {
-        self.laggard().map_or(self.journal.next_sequence(), |(_, sequence)| sequence)
+        let has_room = self.live_bytes() <= self.live_bytes_max() / 2;
+        let held_from = if has_room { self.held_from.get() } else { u64::MAX };
+        let replayed_from = self.laggard().map_or(self.journal.next_sequence(), |(_, sequence)| sequence);
+        replayed_from.min(held_from)
     }
 }

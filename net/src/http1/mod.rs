@@ -142,7 +142,8 @@ impl Connections {
             let active = Active::new(connection);
             let waits = request.headers().contains_key(EXPECT);
             let request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
-            let answer = handler(peer, request);
+            // It has kilobytes, and hyper moves what it is given several times.
+            let answer = Box::pin(handler(peer, request));
             async move {
                 let mut answer = answer.await;
                 if !connection.skip_rest(waits).await {

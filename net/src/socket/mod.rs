@@ -7,7 +7,7 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::mem::MaybeUninit;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
 use futures_lite::{AsyncRead, AsyncWrite};
@@ -54,6 +54,8 @@ impl Stream for BoxStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Peer {
     Tcp(SocketAddr),
+    /// Who sent a datagram.
+    Udp(IpAddr),
     Unix,
     /// A simulated peer by its number.
     Simulated(u64),
@@ -64,6 +66,7 @@ impl Peer {
     pub fn is_local(&self) -> bool {
         match self {
             Self::Tcp(address) => address.ip().to_canonical().is_loopback(),
+            Self::Udp(address) => address.to_canonical().is_loopback(),
             Self::Unix => true,
             Self::Simulated(_) => false,
         }
@@ -73,7 +76,9 @@ impl Peer {
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp(address) => write!(f, "{}", address.ip()),
+            // A socket for both families has IPv4 within IPv6.
+            Self::Tcp(address) => write!(f, "{}", address.ip().to_canonical()),
+            Self::Udp(address) => write!(f, "{}", address.to_canonical()),
             Self::Unix => f.write_str("@"),
             Self::Simulated(number) => write!(f, "peer-{number}"),
         }

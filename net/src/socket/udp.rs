@@ -1,11 +1,16 @@
 //! Many datagrams per wake-up.
 //!
-//! One `recvmmsg` takes what the kernel has queued, up to a bound, and says with it how many datagrams the kernel had to
-//! drop for want of room (`SO_RXQ_OVFL`): a sender never learns, so the receiver must count.
+//! One `recvmmsg` takes what the kernel has queued, up to a bound, and says who sent it and how many datagrams the kernel had
+//! to drop for want of room (`SO_RXQ_OVFL`): a sender never learns, so the receiver must count.
 
 use std::io;
 use std::mem::size_of;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, BorrowedFd};
+
+use socket2::{SockAddr, SockAddrStorage};
+
+use super::Peer;
 
 /// Datagrams taken at once.
 pub const DATAGRAMS_MAX: usize = 32;
@@ -17,7 +22,8 @@ const CONTROL_WORDS: usize = 8;
 /// Room for a batch of datagrams, and the batch that was last taken.
 pub struct Datagrams {
     bytes: Vec<u8>,
-    lengths: Vec<usize>,
+    /// Of each datagram, with its sender.
+    lengths: Vec<(usize, Peer)>,
     dropped: u32,
 }
 
@@ -32,12 +38,10 @@ impl Default for Datagrams {
 }
 
 impl Datagrams {
-    /// The datagrams in order of arrival.
-    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        self.bytes
-            .chunks_exact(DATAGRAM_BYTES_MAX)
-            .zip(&self.lengths)
-            .map(|(bytes, &length)| &bytes[..length])
+    /// The datagrams in order of arrival, and who sent them.
+    pub fn iter(&self) -> impl Iterator<Item = (Peer, &[u8])> {
+        let places = self.bytes.chunks_exact(DATAGRAM_BYTES_MAX);
+        places.zip(&self.lengths).map(|(bytes, &(length, from))| (from, &bytes[..length]))
     }
 
     pub fn len(&self) -> usize {
@@ -62,12 +66,16 @@ impl Datagrams {
             .map(|bytes| libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() })
             .collect();
         let mut controls = [[0u64; CONTROL_WORDS]; DATAGRAMS_MAX];
+        let mut names: [SockAddrStorage; DATAGRAMS_MAX] = std::array::from_fn(|_| SockAddrStorage::zeroed());
         let mut messages: Vec<libc::mmsghdr> = vectors
             .iter_mut()
             .zip(&mut controls)
-            .map(|(vector, control)| {
+            .zip(&mut names)
+            .map(|((vector, control), name)| {
                 // SAFETY: a header of zeros is a valid value of this plain C struct.
                 let mut message: libc::mmsghdr = unsafe { std::mem::zeroed() };
+                message.msg_hdr.msg_namelen = name.size_of();
+                message.msg_hdr.msg_name = std::ptr::from_mut(name).cast();
                 message.msg_hdr.msg_iov = vector;
                 message.msg_hdr.msg_iovlen = 1;
                 message.msg_hdr.msg_control = control.as_mut_ptr().cast();
@@ -75,8 +83,8 @@ impl Datagrams {
                 message
             })
             .collect();
-        // SAFETY: each header points at one vector over 64 KiB of `bytes` and at one control buffer of the length it
-        // states; all of them outlive the call, and none is used otherwise meanwhile.
+        // SAFETY: each header points at one vector over 64 KiB of `bytes`, and at one control buffer and one name of the
+        // lengths it states; all of them outlive the call, and none is used otherwise meanwhile.
         let count = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),
@@ -89,8 +97,11 @@ impl Datagrams {
         if count < 0 {
             return Err(io::Error::last_os_error());
         }
-        for message in &messages[..count as usize] {
-            self.lengths.push((message.msg_len as usize).min(DATAGRAM_BYTES_MAX));
+        for (message, name) in messages[..count as usize].iter().zip(names) {
+            // SAFETY: the kernel wrote an address of this length there, and no more than it had room for.
+            let name = unsafe { SockAddr::new(name, message.msg_hdr.msg_namelen) };
+            let from = name.as_socket().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip());
+            self.lengths.push(((message.msg_len as usize).min(DATAGRAM_BYTES_MAX), Peer::Udp(from)));
             if let Some(dropped) = overflow_count(&message.msg_hdr) {
                 self.dropped = dropped;
             }
@@ -151,8 +162,9 @@ mod tests {
         }
         let mut datagrams = Datagrams::default();
         assert_eq!(datagrams.take(receiver.as_fd()).expect("take"), 5);
-        for (number, datagram) in datagrams.iter().enumerate() {
+        for (number, (from, datagram)) in datagrams.iter().enumerate() {
             assert_eq!(datagram, vec![number as u8; number * 1_000]);
+            assert_eq!(from.to_string(), "127.0.0.1");
         }
         let error = datagrams.take(receiver.as_fd()).expect_err("nothing more");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);

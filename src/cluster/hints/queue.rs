@@ -1,16 +1,18 @@
 //! One queue on disk: a journal that grows, and what is known of its segments without reading them.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
-use tidemark_engine::model::NodeId;
 use tidemark_engine::model::batch::outline;
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::wait::{Gate, Signal};
 use tidemark_engine::wal::{Entry, entries_of};
 use tidemark_engine::{Error, Result};
+
+use super::gaps::Gap;
 
 /// Of all queues.
 pub const FOLDER: &str = "hints";
@@ -44,9 +46,46 @@ struct Group {
 struct Segment {
     /// Sequence of its first record.
     first: u64,
-    entries: u64,
-    /// When the newest of its writes was made.
-    newest_ns: i64,
+    writes: Kept,
+}
+
+/// What is known of some writes.
+#[derive(Default)]
+struct Kept {
+    count: u64,
+    /// By shard: what its owner lacks without them.
+    gaps: BTreeMap<ShardId, Gap>,
+}
+
+impl Kept {
+    fn of(entries: &[Entry<'_>]) -> Self {
+        let mut kept = Self { count: entries.len() as u64, ..Self::default() };
+        for entry in entries {
+            if let Entry::Write { shard, group, .. } = entry {
+                let clock = outline_of(entry).1;
+                kept.add_gap(Gap { shard: *shard, group: *group, since: clock, until: clock });
+            }
+        }
+        kept
+    }
+
+    fn add_gap(&mut self, gap: Gap) {
+        self.gaps.entry(gap.shard).and_modify(|known| *known = known.and(gap)).or_insert(gap);
+    }
+
+    fn add(&mut self, more: Self) {
+        self.count += more.count;
+        more.gaps.into_values().for_each(|gap| self.add_gap(gap));
+    }
+
+    /// The least clock of their versions.
+    fn oldest(&self) -> Option<u64> {
+        self.gaps.values().map(|gap| gap.since).min()
+    }
+
+    fn newest(&self) -> u64 {
+        self.gaps.values().map(|gap| gap.until).max().unwrap_or(0)
+    }
 }
 
 /// From the start on.
@@ -66,10 +105,10 @@ pub fn add(to: &Cell<u64>, amount: u64) {
     to.set(to.get() + amount);
 }
 
-/// Points of an entry, and when it was made.
-fn outline_of(entry: &Entry<'_>) -> (u64, i64) {
+/// Points of an entry, and the clock of its version.
+fn outline_of(entry: &Entry<'_>) -> (u64, u64) {
     match entry {
-        Entry::Write { batch, .. } => outline(batch).map_or((0, 0), |(version, rows)| (rows, version as i64)),
+        Entry::Write { batch, .. } => outline(batch).map_or((0, 0), |(version, rows)| (rows, version)),
         _ => (0, 0),
     }
 }
@@ -94,8 +133,7 @@ impl<D: Disk> Queue<D> {
         let mut segments: VecDeque<Segment> = VecDeque::new();
         while let Some(record) = replay.next().await? {
             let entries = entries_of(record.body).unwrap_or_default();
-            let newest_ns = entries.iter().map(|entry| outline_of(entry).1).max().unwrap_or(0);
-            note(&mut segments, record.segment.first, entries.len() as u64, newest_ns);
+            note(&mut segments, record.segment.first, Kept::of(&entries));
         }
         let (journal, report) = replay.finish(0).await?;
         for damage in &report.damages {
@@ -119,7 +157,7 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Durable when it answers.
-    pub async fn append(&self, record: Record, now_ns: i64) -> Result<()> {
+    pub async fn append(&self, record: Record) -> Result<()> {
         let group = Rc::clone(&self.gathering.borrow());
         match &mut *group.record.borrow_mut() {
             Some(gathered) => gathered.extend_from_slice(record.body()),
@@ -132,7 +170,7 @@ impl<D: Disk> Queue<D> {
         self.gathering.take();
         let gathered = group.record.take();
         let written = match gathered {
-            Some(record) => self.write(record, now_ns).await,
+            Some(record) => self.write(record).await,
             // Whoever wrote it has given up half way.
             None => Err(Error::Cancelled),
         };
@@ -140,16 +178,14 @@ impl<D: Disk> Queue<D> {
         written
     }
 
-    async fn write(&self, record: Record, now_ns: i64) -> Result<()> {
+    async fn write(&self, record: Record) -> Result<()> {
         let bytes = record.body_len() as u64;
-        let (mut count, mut points) = (0, 0);
-        for entry in entries_of(record.body()).unwrap_or_default() {
-            count += 1;
-            points += outline_of(&entry).0;
-        }
+        let entries = entries_of(record.body()).unwrap_or_default();
+        let writes = Kept::of(&entries);
+        let points = entries.iter().map(|entry| outline_of(entry).0).sum();
         let appended = self.journal.append_record(record).await?;
-        note(&mut self.segments.borrow_mut(), appended.segment.first, count, now_ns);
-        add(&self.counts.kept, count);
+        add(&self.counts.kept, writes.count);
+        note(&mut self.segments.borrow_mut(), appended.segment.first, writes);
         add(&self.counts.kept_points, points);
         add(&self.counts.bytes_written, bytes);
         self.filled.raise();
@@ -192,26 +228,37 @@ impl<D: Disk> Queue<D> {
         Ok(())
     }
 
-    /// Gives up the oldest segment.
-    pub async fn drop_oldest(&self, why: &str) -> Result<()> {
+    /// The first sequence of the oldest segment, to which nothing is added any more, and what the node lacks without it.
+    pub async fn oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
         if self.segments.borrow().len() == 1 {
             self.journal.roll().await?;
         }
+        let segments = self.segments.borrow();
+        Ok(segments.front().map(|oldest| (oldest.first, oldest.writes.gaps.values().copied().collect())))
+    }
+
+    /// Gives up the segment with this first sequence, if it is the oldest.
+    pub async fn drop_oldest(&self, first: u64, why: &str) -> Result<()> {
         let dropped = {
             let mut segments = self.segments.borrow_mut();
-            let Some(oldest) = segments.pop_front() else { return Ok(()) };
+            let Some(oldest) = segments.pop_front_if(|oldest| oldest.first == first) else { return Ok(()) };
             let end = segments.front().map_or(self.journal.next_sequence(), |next| next.first);
             self.next.set(self.next.get().max(end));
-            oldest.entries
+            oldest.writes.count
         };
         add(&self.counts.dropped, dropped);
-        tracing::error!(node = %self.node, writes = dropped, why, "hints are given up: the node's copies lack these writes");
+        tracing::warn!(node = %self.node, writes = dropped, why, "hints are given up: the node gets these writes from other owners");
         self.release().await
     }
 
     /// Whether the oldest segment has nothing that was made after this time.
     pub fn is_older_than(&self, time_ns: i64) -> bool {
-        self.segments.borrow().front().is_some_and(|oldest| oldest.newest_ns < time_ns)
+        self.segments.borrow().front().is_some_and(|oldest| (oldest.writes.newest() as i64) < time_ns)
+    }
+
+    /// The least clock of the writes that the node has not taken.
+    pub fn oldest(&self) -> Option<u64> {
+        self.segments.borrow().iter().filter_map(|segment| segment.writes.oldest()).min()
     }
 
     pub fn bytes(&self) -> u64 {
@@ -220,7 +267,7 @@ impl<D: Disk> Queue<D> {
 
     pub fn values(&self) -> Vec<(&'static str, u64)> {
         let counts = &self.counts;
-        let waiting = self.segments.borrow().iter().map(|segment| segment.entries).sum();
+        let waiting = self.segments.borrow().iter().map(|segment| segment.writes.count).sum();
         vec![
             ("bytesRead", counts.bytes_read.get()),
             ("bytesWritten", counts.bytes_written.get()),
@@ -257,12 +304,9 @@ impl<D: Disk> Queue<D> {
     }
 }
 
-fn note(segments: &mut VecDeque<Segment>, first: u64, entries: u64, newest_ns: i64) {
+fn note(segments: &mut VecDeque<Segment>, first: u64, writes: Kept) {
     match segments.back_mut() {
-        Some(segment) if segment.first == first => {
-            segment.entries += entries;
-            segment.newest_ns = segment.newest_ns.max(newest_ns);
-        }
-        _ => segments.push_back(Segment { first, entries, newest_ns }),
+        Some(segment) if segment.first == first => segment.writes.add(writes),
+        _ => segments.push_back(Segment { first, writes }),
     }
 }

@@ -12,6 +12,7 @@ use super::super::writes::{Taken, put_batch, taken_from};
 use super::super::{Call, NodeState};
 use super::queue::{Queue, add};
 use super::{HintQueues, Hints};
+use crate::runtime::settled::settled;
 
 /// Between two looks whether a node gives a sign of life.
 const LOOKS: Duration = Duration::from_millis(250);
@@ -55,8 +56,9 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         }
         if runtime.monotonic_ns() >= purge_ns {
             purge_ns = runtime.monotonic_ns() + limits.purge.as_nanos() as u64;
-            let oldest_ns = runtime.wall_ns().saturating_sub(limits.age_max.as_nanos() as i64);
-            while queue.is_older_than(oldest_ns) && queue.drop_oldest("they are too old").await.is_ok() {}
+            let oldest_ns = settled(runtime.wall_ns()).saturating_sub(limits.age_max.as_nanos() as i64);
+            while queue.is_older_than(oldest_ns) && queues.give_up(&queue, "they are too old").await.is_ok() {
+            }
         }
         if queues.is_silent(queue.node) || queues.0.sending.get() >= limits.sending_max {
             runtime.sleep(LOOKS).await;

@@ -8,11 +8,12 @@ use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGro
 
 use super::super::writes::{Taken, batches_of};
 use super::super::{Call, CallError, NodeState, Pieces};
+use super::gaps::Gap;
 use super::*;
 use crate::meta::apply::apply;
 use crate::meta::{Command, Data};
 use crate::runtime::sim::Simulation;
-use tidemark_engine::model::coded::Coded;
+use tidemark_engine::model::coded::{Coded, whole};
 
 /// This is node 1; the others take what they are sent while they are up.
 #[derive(Default)]
@@ -22,6 +23,12 @@ struct Cluster {
     poisoned: Cell<u64>,
     /// Numbers of writes by node, in order of arrival.
     taken: RefCell<BTreeMap<u64, Vec<u64>>>,
+    /// What nodes were told that they lack.
+    told: RefCell<Vec<(u64, Gap)>>,
+    /// What this node fetched: from whom, and between which clocks.
+    fetched: RefCell<Vec<(u64, u64, u64)>>,
+    /// Up to where the others have what comes to them.
+    arrived: Cell<u64>,
 }
 
 impl Cluster {
@@ -64,8 +71,15 @@ impl Nodes for Others {
         body: Vec<u8>,
         _: Duration,
     ) -> LocalFuture<Result<Vec<u8>, CallError>> {
-        assert_eq!(call, Call::Write);
-        let answer = self.0.up.borrow().contains(&node.0).then(|| self.0.take(node.0, &body));
+        let answer = self.0.up.borrow().contains(&node.0).then(|| match call {
+            Call::Write => self.0.take(node.0, &body),
+            Call::Gaps => {
+                let gaps: Vec<Gap> = whole(&body).expect("gaps");
+                self.0.told.borrow_mut().extend(gaps.into_iter().map(|gap| (node.0, gap)));
+                vec![0]
+            }
+            call => panic!("{call:?}"),
+        });
         Box::pin(async move { answer.ok_or_else(|| CallError::NotSent("gone".to_owned())) })
     }
 
@@ -150,7 +164,8 @@ struct World {
 
 impl World {
     async fn queues(&self, core: (usize, usize), limits: HintLimits) -> HintQueues<SimDisk> {
-        let own = Rc::clone(&self.cluster);
+        let (own, others, heard) =
+            (Rc::clone(&self.cluster), Rc::clone(&self.cluster), Rc::clone(&self.cluster));
         let around = Surroundings {
             runtime: self.runtime.clone(),
             view: self.view.clone(),
@@ -160,6 +175,12 @@ impl World {
                 let answer = own.take(1, &body);
                 Box::pin(async move { Some(answer) })
             }),
+            fetch: Rc::new(move |_, node, (since, until)| {
+                others.fetched.borrow_mut().push((node.0, since - BEGIN, until - BEGIN));
+                let arrived = others.arrived.get();
+                Box::pin(async move { Ok(arrived) })
+            }),
+            arrived: Rc::new(move |_| heard.arrived.get()),
         };
         HintQueues::open(self.disk.clone(), around, limits).await.expect("opens")
     }
@@ -287,7 +308,7 @@ fn a_removed_nodes_hints_go_to_the_owners_there_are_and_leave_no_folder() {
 }
 
 #[test]
-fn what_is_too_much_or_too_old_goes_and_is_counted() {
+fn what_is_too_much_or_too_old_goes_and_its_node_is_told_what_it_lacks() {
     run(2, |world| async move {
         let age_max = Duration::from_secs(600);
         let queues = world.queues((0, 1), HintLimits { bytes_max: 12 << 20, age_max, ..LIMITS }).await;
@@ -299,23 +320,51 @@ fn what_is_too_much_or_too_old_goes_and_is_counted() {
         assert!(sum(&queues, "queueBytes") <= 12 << 20);
         world.runtime.sleep(2 * age_max).await;
         assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (20, 0));
+        queues.close().await.expect("closes");
+
+        let queues = world.queues((0, 1), LIMITS).await;
+        let first = BEGIN + 1;
+        let lacked = GapClocks { since: vec![(NodeId(2), first)], versions_from: Some(first) };
+        assert_eq!(Hints::gaps(&queues), lacked);
+        world.cluster.up.borrow_mut().push(2);
+        world.runtime.sleep(Duration::from_secs(1)).await;
+        let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: first, until: BEGIN + 20 };
+        assert_eq!(*world.cluster.told.borrow(), [(2, gap)]);
+        assert_eq!(Hints::gaps(&queues), lacked, "others may have heard the node before it knew");
+        world.runtime.sleep(Duration::from_secs(3)).await;
+        assert_eq!(Hints::gaps(&queues), GapClocks::default());
     });
 }
 
 #[test]
-fn a_start_with_fewer_cores_sends_what_the_former_ones_kept() {
-    run(2, |world| async move {
-        for core in 0..3 {
-            let queues = world.queues((core, 3), LIMITS).await;
-            keep(&queues, 2, 1, core as u64 + 1, 10).await;
-            queues.close().await.expect("closes");
-        }
+fn a_node_fetches_what_it_lacks_from_every_other_owner_when_that_has_all_itself() {
+    run(3, |mut world| async move {
+        let queues = world.queues((1, 2), LIMITS).await;
+        let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: BEGIN + 5, until: BEGIN + 9 };
+        queues.noting()(vec![gap]).await.expect("noted");
+        world.cluster.arrived.set(BEGIN + 7);
         world.cluster.up.borrow_mut().push(2);
-        let _queues = world.queues((0, 1), LIMITS).await;
-        world.runtime.sleep(Duration::from_secs(5)).await;
-        let mut taken = world.cluster.of(2);
-        taken.sort_unstable();
-        assert_eq!(taken, [1, 2, 3]);
-        assert_eq!(world.folders().await, [(NodeId(2), 0)], "its own is kept for the next time");
+        world.runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!(*world.cluster.fetched.borrow(), [(2, 5, 9)]);
+        assert_eq!(Hints::gaps(&queues).since, [(NodeId(1), BEGIN + 5)], "the other lacks something, too");
+        world.cluster.arrived.set(BEGIN + 10);
+        world.runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!(world.cluster.fetched.take(), [(2, 5, 9), (2, 7, 9)]);
+        let clocks = Hints::gaps(&queues);
+        assert_eq!(
+            (clocks.since, clocks.versions_from),
+            (vec![], Some(BEGIN + 5)),
+            "as good as who is there"
+        );
+
+        // Another core takes it over.
+        queues.close().await.expect("closes");
+        world.disk = world.disk.crash();
+        let queues = world.queues((0, 1), LIMITS).await;
+        assert_eq!(Hints::gaps(&queues).since, [(NodeId(1), BEGIN + 5)]);
+        world.cluster.up.borrow_mut().push(3);
+        world.runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!(world.cluster.fetched.take(), [(2, 5, 9), (3, 5, 9)]);
+        assert_eq!(Hints::gaps(&queues), GapClocks::default());
     });
 }

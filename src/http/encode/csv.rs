@@ -1,5 +1,9 @@
 //! CSV: a header per statement, then `name,tags,values…` per row.
+//!
+//! Spreadsheets guess what a field is. For them texts that they would take for something else have an apostrophe in front, times
+//! are dates that they know, and a byte-order mark says that the texts are UTF-8.
 
+use std::borrow::Cow;
 use std::rc::Rc;
 
 use tidemark_engine::model::series_key::escape_tag_into;
@@ -7,7 +11,9 @@ use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
 use super::json::put_go_float;
+use super::time::put_clock;
 use crate::query::result::{Cell, Cells, Series};
+use crate::time_zone::Zone;
 
 /// See [`super::Encoder`].
 #[derive(Debug)]
@@ -21,7 +27,8 @@ pub struct CsvEncoder {
 
 impl CsvEncoder {
     pub fn new(options: Options) -> Self {
-        Self { options, out: Vec::new(), columns: None, any: false }
+        let mark = if options.is_for_spreadsheet { "\u{feff}" } else { "" };
+        Self { options, out: mark.into(), columns: None, any: false }
     }
 
     pub fn begin_statement(&mut self) {
@@ -37,7 +44,7 @@ impl CsvEncoder {
             self.out.extend_from_slice(b"name,tags");
             for column in &*series.columns {
                 self.out.push(b',');
-                put_text(&mut self.out, column);
+                put_text(&mut self.out, &guarded(self.options, column));
             }
             self.out.push(b'\n');
             self.columns = Some(series.columns.clone());
@@ -52,32 +59,41 @@ impl CsvEncoder {
             escape_tag_into(&mut tags, value);
         }
         let mut head = Vec::new();
-        put_text(&mut head, &series.name);
+        put_text(&mut head, &guarded(self.options, &series.name));
         head.push(b',');
-        put_text(&mut head, &tags);
+        put_text(&mut head, &guarded(self.options, &tags));
         for row in 0..series.rows() {
             self.out.extend_from_slice(&head);
             for cells in &series.values {
                 self.out.push(b',');
                 match cells {
-                    Cells::Times(times) => self.time(times[row]),
-                    Cells::Typed(column) => put_value(&mut self.out, column, row),
-                    Cells::Mixed(cells) => self.cell(&cells[row]),
+                    Cells::Times(times) => self.time(times[row], series.zone),
+                    Cells::Typed(column) => match &column.data {
+                        ColumnData::String(values) if column.is_present(row) => {
+                            put_text(&mut self.out, &guarded(self.options, values.get(row)));
+                        }
+                        _ => put_value(&mut self.out, column, row),
+                    },
+                    Cells::Mixed(cells) => self.cell(&cells[row], series.zone),
                 }
             }
             self.out.push(b'\n');
         }
     }
 
-    fn time(&mut self, time: i64) {
+    fn time(&mut self, time: i64, zone: Option<Zone>) {
+        if self.options.is_for_spreadsheet && self.options.epoch.is_none() {
+            put_clock(&mut self.out, time, zone, b' ');
+            return;
+        }
         let time = self.options.epoch.map_or(time, |epoch| time / epoch.unit);
         self.out.extend_from_slice(itoa::Buffer::new().format(time).as_bytes());
     }
 
-    fn cell(&mut self, cell: &Cell) {
+    fn cell(&mut self, cell: &Cell, zone: Option<Zone>) {
         match cell {
             Cell::Null | Cell::List(_) => {}
-            Cell::Time(time) => self.time(*time),
+            Cell::Time(time) => self.time(*time, zone),
             Cell::Float(value) if value.is_finite() => put_go_float(&mut self.out, *value, false),
             Cell::Float(_) => {}
             Cell::Integer(value) => self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
@@ -85,7 +101,7 @@ impl CsvEncoder {
                 self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes())
             }
             Cell::Boolean(value) => self.out.extend_from_slice(if *value { b"true" } else { b"false" }),
-            Cell::String(text) => put_text(&mut self.out, text),
+            Cell::String(text) => put_text(&mut self.out, &guarded(self.options, text)),
         }
     }
 
@@ -102,6 +118,29 @@ impl CsvEncoder {
     }
 }
 
+/// The text, behind an apostrophe where a spreadsheet would take it for something else.
+fn guarded(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
+    if options.is_for_spreadsheet && (is_formula(text) || is_figure(text)) {
+        Cow::Owned([b"'", text].concat())
+    } else {
+        Cow::Borrowed(text)
+    }
+}
+
+fn is_formula(text: &[u8]) -> bool {
+    matches!(text.first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r'))
+}
+
+/// Whether it may be a number, a date or a time: `007` would lose its zeros, `16.10` its end, a long number its last digits.
+/// Addresses of four numbers stay what they are.
+fn is_figure(text: &[u8]) -> bool {
+    let is_address = text.split(|byte| *byte == b'.').count() == 4
+        && text.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.');
+    !is_address
+        && text.iter().any(u8::is_ascii_digit)
+        && text.iter().all(|byte| byte.is_ascii_digit() || b" .,:/-+%eE".contains(byte))
+}
+
 fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
     if !column.is_present(row) {
         return;
@@ -116,7 +155,8 @@ fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
             out.extend_from_slice(itoa::Buffer::new().format(values[row]).as_bytes())
         }
         ColumnData::Boolean(values) => out.extend_from_slice(if values[row] { b"true" } else { b"false" }),
-        ColumnData::String(values) => put_text(out, values.get(row)),
+        // Texts are written where it is known who reads them.
+        ColumnData::String(_) => {}
     }
 }
 
@@ -165,5 +205,53 @@ mod tests {
             String::from_utf8_lossy(&encoder.take()),
             "name,tags,time,v,s\nm,\"host=a\\ b,r=x\",10,,\"say \"\"hi\"\"\"\n"
         );
+    }
+
+    fn written(is_for_spreadsheet: bool, columns: [&str; 2], values: [Vec<Cell>; 2]) -> String {
+        let options = Options { format: Format::Csv, is_for_spreadsheet, ..Options::default() };
+        let mut encoder = Encoder::new(options);
+        encoder.begin_statement(0);
+        encoder.series(&Series {
+            name: b"+m".to_vec(),
+            columns: columns.map(|column| column.as_bytes().to_vec()).into(),
+            values: values.map(Cells::Mixed).into(),
+            ..Series::default()
+        });
+        encoder.end_statement(None);
+        encoder.finish();
+        String::from_utf8(encoder.take()).unwrap()
+    }
+
+    #[test]
+    fn a_text_stays_a_text_in_a_spreadsheet() {
+        let written = |is_for_spreadsheet| {
+            let values =
+                [vec![Cell::text("=1+1"), Cell::text("a=b")], vec![Cell::Integer(-1), Cell::Float(-0.5)]];
+            written(is_for_spreadsheet, ["s", "v"], values)
+        };
+        assert_eq!(written(false), "name,tags,s,v\n+m,,=1+1,-1\n+m,,a=b,-0.5\n");
+        assert_eq!(written(true), "\u{feff}name,tags,s,v\n'+m,,'=1+1,-1\n'+m,,a=b,-0.5\n");
+    }
+
+    #[test]
+    fn only_texts_that_a_spreadsheet_would_change_have_an_apostrophe() {
+        let options = Options { format: Format::Csv, is_for_spreadsheet: true, ..Options::default() };
+        for text in
+            ["=1+1", "+1", "-1", "@x", "\t=1", "007", "16.10", "1e5", "2016-01-02", "12:30", "1/2", "5 %"]
+        {
+            assert_eq!(guarded(options, text.as_bytes()), format!("'{text}").as_bytes());
+        }
+        for text in ["", "a", "10.0.0.1", "eu-west-1", "5 GB", "v1.2", "e", "1f3a", "a=b", "Øre 5"] {
+            assert_eq!(guarded(options, text.as_bytes()), text.as_bytes());
+        }
+    }
+
+    #[test]
+    fn a_spreadsheet_gets_dates_it_knows() {
+        let times =
+            || [vec![Cell::Time(1_451_606_400_000_000_000)], vec![Cell::Time(1_451_606_400_500_000_000)]];
+        let columns = ["time", "first"];
+        assert!(written(true, columns, times()).ends_with("2016-01-01 00:00:00,2016-01-01 00:00:00.5\n"));
+        assert!(written(false, columns, times()).ends_with("1451606400000000000,1451606400500000000\n"));
     }
 }

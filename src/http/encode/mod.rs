@@ -96,11 +96,14 @@ pub struct Options {
     pub chunk_size: Option<usize>,
     /// Most rows of an unchunked answer; 0 is no limit.
     pub row_max: usize,
+    /// CSV that a spreadsheet opens, see [`csv`].
+    pub is_for_spreadsheet: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { format: Format::Json { pretty: false }, epoch: None, chunk_size: None, row_max: 0 }
+        let format = Format::Json { pretty: false };
+        Self { format, epoch: None, chunk_size: None, row_max: 0, is_for_spreadsheet: false }
     }
 }
 

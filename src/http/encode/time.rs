@@ -6,6 +6,20 @@ const SECOND: i64 = 1_000_000_000;
 
 /// Appends `2006-01-02T15:04:05.999999999Z`, or with the zone's offset in place of the `Z`.
 pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
+    let offset = put_clock(out, time, zone, b'T');
+    if offset == 0 {
+        out.push(b'Z');
+        return;
+    }
+    out.push(if offset < 0 { b'-' } else { b'+' });
+    let minutes = (offset.unsigned_abs() / 60) as u32;
+    put_digits(out, minutes / 60, 2);
+    out.push(b':');
+    put_digits(out, minutes % 60, 2);
+}
+
+/// Appends what a clock of the zone shows, with `between` behind the date. Returns how many seconds it is ahead of UTC.
+pub fn put_clock(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, between: u8) -> i64 {
     let offset = zone.map_or(0, |zone| zone.offset_at(time.div_euclid(SECOND)));
     let seconds = time.div_euclid(SECOND) + offset;
     let nanos = time.rem_euclid(SECOND) as u32;
@@ -16,7 +30,7 @@ pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
     put_digits(out, month, 2);
     out.push(b'-');
     put_digits(out, day, 2);
-    out.push(b'T');
+    out.push(between);
     put_digits(out, of_day / 3600, 2);
     out.push(b':');
     put_digits(out, of_day / 60 % 60, 2);
@@ -29,15 +43,7 @@ pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
             out.pop();
         }
     }
-    if zone.is_none() || offset == 0 {
-        out.push(b'Z');
-        return;
-    }
-    out.push(if offset < 0 { b'-' } else { b'+' });
-    let minutes = (offset.unsigned_abs() / 60) as u32;
-    put_digits(out, minutes / 60, 2);
-    out.push(b':');
-    put_digits(out, minutes % 60, 2);
+    offset
 }
 
 fn put_digits(out: &mut Vec<u8>, value: u32, width: usize) {

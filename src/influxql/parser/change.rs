@@ -45,6 +45,9 @@ impl Parser<'_> {
                 Ok(Statement::DropSeries(DropSeriesStatement { sources, condition }))
             }
             Token::Shard => Ok(Statement::DropShard { id: self.parse_id()? }),
+            Token::Ident if lexeme.text.eq_ignore_ascii_case("server") => {
+                Ok(Statement::DropServer { id: self.parse_id()? })
+            }
             Token::Subscription => {
                 let (name, database, retention_policy) = self.parse_subscription_name()?;
                 Ok(Statement::DropSubscription { name, database, retention_policy })

@@ -49,8 +49,11 @@ impl Parser<'_> {
                 }
             }
             Token::Users => Ok(Statement::ShowUsers),
-            // A cluster's own; no keyword, so that names are not taken away.
+            // No keywords, so that names are not taken away.
             Token::Ident if lexeme.text.eq_ignore_ascii_case("servers") => Ok(Statement::ShowServers),
+            Token::Ident if lexeme.text.eq_ignore_ascii_case("rejects") => {
+                Ok(Statement::ShowRejects { database: self.parse_on()? })
+            }
             _ => Err(ParseError::expected(
                 &lexeme,
                 &[

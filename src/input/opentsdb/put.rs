@@ -7,10 +7,12 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Value as Json, json};
 use tidemark_engine::pace::Pace;
 use tidemark_net::http1::{Answer, Encoding, RequestBody, lacks_length};
+use tidemark_net::socket::Peer;
 
 use super::{OpenTsdbInput, Put, add};
 use crate::line_protocol::Points;
-use crate::write::{Backend, WriteError};
+use crate::write::refused::RefusedLine;
+use crate::write::{Backend, Senders, WriteError};
 
 /// A body may not be larger, as sent or decompressed.
 const BODY_BYTES_MAX: u64 = 25_000_000;
@@ -33,12 +35,12 @@ struct Outcome {
 }
 
 impl<B: Backend> OpenTsdbInput<B> {
-    pub(super) async fn put(&self, request: Request<RequestBody>) -> Response<Answer> {
+    pub(super) async fn put(&self, from: Peer, request: Request<RequestBody>) -> Response<Answer> {
         let query = request.uri().query().unwrap_or_default().to_owned();
         let asks_for = |name| query.split('&').any(|pair| pair.split('=').next() == Some(name));
-        let read = self.read(request).await;
+        let read = self.read(from, request).await;
         let stored = match read {
-            Ok((points, outcome)) => self.store(&points, outcome).await,
+            Ok((points, outcome)) => self.store(from, points, outcome).await,
             Err((status, text)) => return super::reply(status, text),
         };
         match stored {
@@ -48,7 +50,7 @@ impl<B: Backend> OpenTsdbInput<B> {
     }
 
     /// The points of a body, and what is none.
-    async fn read(&self, request: Request<RequestBody>) -> Result<(Points, Outcome), Refusal> {
+    async fn read(&self, from: Peer, request: Request<RequestBody>) -> Result<(Points, Outcome), Refusal> {
         let (parts, body) = request.into_parts();
         if lacks_length(&parts) {
             return Err((StatusCode::LENGTH_REQUIRED, "Length Required\n"));
@@ -86,12 +88,19 @@ impl<B: Backend> OpenTsdbInput<B> {
             }
             pace.spent(POINT_NS).await;
         }
+        let refused = outcome.reasons.iter().map(|told| {
+            let reason = told["error"].as_str().unwrap_or_default().to_owned();
+            RefusedLine::new(0, told["datapoint"].to_string().as_bytes(), reason)
+        });
+        self.batches.refuse(from, self.runtime.wall_ns(), refused.collect());
         Ok((points, outcome))
     }
 
-    async fn store(&self, points: &Points, mut outcome: Outcome) -> Result<Outcome, WriteError> {
+    async fn store(&self, from: Peer, points: Points, mut outcome: Outcome) -> Result<Outcome, WriteError> {
         let request = self.batches.settings.request(self.runtime.wall_ns());
-        match self.writer.write_points(&request, points).await {
+        let written = self.writer.write_points(&request, &points).await;
+        self.writer.rejects.note_points(&request, &written, points, || Senders::one("", from));
+        match written {
             Ok(written) => outcome.stored = written.points,
             Err(WriteError::Partial { reason, dropped, written }) => {
                 outcome.stored = written;

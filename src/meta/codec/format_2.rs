@@ -16,11 +16,17 @@ pub struct State {
     nodes: Vec<NodeInfo>,
     databases: Vec<Database>,
     users: Vec<UserInfo>,
-    pending_deletes: Vec<PendingDelete>,
+    pending_deletes: Vec<Delete>,
     last_id: u64,
     last_shard_group_id: u64,
     last_shard_id: u64,
     continuous_query_runs: Vec<ContinuousQueryRun>,
+}
+
+/// Of a node that was alone: its start gives up what was under way.
+struct Delete {
+    id: u64,
+    target: DeleteTarget,
 }
 
 struct Database {
@@ -66,6 +72,7 @@ coded_struct!(State {
     last_shard_id,
     continuous_query_runs
 });
+coded_struct!(Delete { id, target });
 coded_struct!(Database { id, name, default_retention_policy, retention_policies, continuous_queries });
 coded_struct!(Policy { id, name, duration, shard_group_duration, replica_n, shard_groups, subscriptions });
 coded_struct!(Group { id, start, end, deleted_at, shards });
@@ -79,13 +86,20 @@ impl From<State> for Data {
             nodes: state.nodes,
             databases: state.databases.into_iter().map(|database| Arc::new(database.into())).collect(),
             users: state.users,
-            pending_deletes: state.pending_deletes,
+            pending_deletes: state.pending_deletes.into_iter().map(PendingDelete::from).collect(),
             continuous_query_runs: state.continuous_query_runs,
             last_id: state.last_id,
             last_shard_group_id: state.last_shard_group_id,
             last_shard_id: state.last_shard_id,
             members: Vec::new(),
         }
+    }
+}
+
+impl From<Delete> for PendingDelete {
+    fn from(delete: Delete) -> Self {
+        let (asked, left) = (NodeId(1), vec![NodeId(1)]);
+        Self { id: delete.id, version: (0, 0), asked, target: delete.target, left, is_answered: false }
     }
 }
 
@@ -144,8 +158,9 @@ mod tests {
     use super::super::{decode_command, decode_data, encode_data};
     use super::*;
     use crate::meta::Command;
+    use tidemark_engine::model::TimeRange;
 
-    /// What the last release of this format wrote after [`commands`] but the last two, and the command below.
+    /// What the last release of this format wrote after [`commands`] but the later ones, and the command below.
     const WRITTEN: &str = "\
         020c63010103683a3103683a3201010201020264620272700203076175746f67656e008080c892ff839302010102ffffe7beb6ef75\
         8080e0d3c8949d010003030101040101050101000402727080808a978ca3038080c58bc6d101010101ffffc48bc6d1010000020101\
@@ -167,7 +182,10 @@ mod tests {
         let is_later = |one: &&Command| {
             matches!(
                 one,
-                Command::DeleteShardGroup { .. } | Command::MoveRegistrar { .. } | Command::Join { .. }
+                Command::DeleteShardGroup { .. }
+                    | Command::MoveRegistrar { .. }
+                    | Command::Join { .. }
+                    | Command::CreateShardGroupOver { .. }
             )
         };
         for command in commands().iter().filter(|one| !is_later(one)) {
@@ -213,6 +231,20 @@ mod tests {
             silent: Vec::new(),
         };
         assert_eq!(decode_command(&written), Ok(group));
+    }
+
+    #[test]
+    fn a_delete_was_started_without_a_version() {
+        let target = DeleteTarget {
+            database: DatabaseId(2),
+            retention_policy: None,
+            measurements: None,
+            series: None,
+            time: TimeRange::new(0, 5),
+            whole_measurements: true,
+        };
+        let started = Command::StartDelete { version: (0, 0), asked: NodeId(1), target };
+        assert_eq!(decode_command(&[20, 2, 0, 0, 0, 0, 10, 1]), Ok(started));
     }
 
     #[test]

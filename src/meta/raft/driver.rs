@@ -28,9 +28,10 @@ use crate::meta::Command;
 use crate::meta::store::{State, Store};
 use crate::runtime::Priority;
 
-/// The library's unit of time. A leader is missed after [`ELECTION_TICKS`] to twice as many of them.
-const TICK: Duration = Duration::from_millis(50);
-const ELECTION_TICKS: usize = 10;
+/// The library's unit of time. A leader is missed after [`ELECTION_TICKS`] to twice as many of them. Each wakes a node that has nothing else to
+/// do, and so does every heartbeat.
+const TICK: Duration = Duration::from_millis(100);
+const ELECTION_TICKS: usize = 5;
 const HEARTBEAT_TICKS: usize = 2;
 
 /// A leader that stops waits so long for another to lead.
@@ -289,6 +290,9 @@ impl<D: Disk> Driver<D> {
                 "the catalogue's folder is older than what this node has said: remove it, and join anew";
             return self.refuse(Error::Invalid(reason.to_owned()));
         }
+        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_written() {
+            return;
+        }
         self.routes.insert(message.from, from);
         self.heard_ns.insert(message.from, self.now_ns());
         // An error is a message that came too late.
@@ -304,7 +308,16 @@ impl<D: Disk> Driver<D> {
         }
     }
 
+    /// Whether all that the log has is on disk. The library ends the process if the only voter begins to lead before.
+    fn is_written(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        log.persisted == log.last_index()
+    }
+
     fn tick(&mut self) {
+        if !self.is_leader() && !self.is_written() {
+            return;
+        }
         let now_ns = self.now_ns();
         if !self.needs_clock() {
             self.ticked_ns = now_ns;
@@ -330,7 +343,8 @@ impl<D: Disk> Driver<D> {
 
     /// The only voter leads when it has to decide something.
     fn lead_if_alone(&mut self) {
-        if !self.is_refused() && !self.is_leader() && is_only_voter(&self.members, self.shared.member) {
+        let is_alone = is_only_voter(&self.members, self.shared.member);
+        if is_alone && !self.is_refused() && !self.is_leader() && self.is_written() {
             let _ = self.raw.campaign();
             self.draw_patience();
         }
@@ -371,9 +385,10 @@ impl<D: Disk> Driver<D> {
     /// Steps 2 and 3, for what the library has ready now.
     async fn work(&mut self) -> Result<()> {
         let mut ready = self.raw.ready();
+        let committed = ready.take_committed_entries();
+        self.shared.is_applying.set(!committed.is_empty());
         self.send(ready.take_messages());
         let late = ready.take_persisted_messages();
-        let committed = ready.take_committed_entries();
         let mut hard_state = ready.hs().unwrap_or(&self.raw.store().hard_state).clone();
         if !ready.snapshot().is_empty() {
             let state = self.state_of(ready.snapshot())?;
@@ -402,6 +417,7 @@ impl<D: Disk> Driver<D> {
         self.send(light.take_messages());
         self.apply(committed)?;
         self.apply(light.take_committed_entries())?;
+        self.shared.is_applying.set(false);
         self.raw.advance_apply_to(self.applied);
         if self.is_leader() && self.raw.raft.prs().get(self.shared.member).is_none() {
             // The library lets a leader that was removed go on, deciding nothing, and panics at the next answer.
@@ -562,10 +578,10 @@ impl<D: Disk> Driver<D> {
         is_late || self.is_refused() || !self.is_leader() || !self.give_way()
     }
 
-    /// After a step that failed. A full disk may have room again: the library begins anew, as after a start. What is not on
+    /// After a step that failed. A full disk may have room again, and a process descriptors: the library begins anew, as after a start. What is not on
     /// disk was never there.
     fn fail(&mut self, error: Error) {
-        if !matches!(error, Error::DiskFull { .. }) {
+        if !matches!(error, Error::DiskFull { .. } | Error::Full { .. }) {
             return self.refuse(error);
         }
         let mut log = std::mem::take(self.raw.mut_store());

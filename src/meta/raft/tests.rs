@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::disk::sim::{SimDisk, Stopped};
 use tidemark_engine::model::{DatabaseId, TimeRange};
 
 use super::*;
@@ -94,14 +94,15 @@ struct World {
 
 /// A delete that can be told from all others.
 fn marked(marker: &str) -> Command {
-    Command::StartDelete(DeleteTarget {
+    let target = DeleteTarget {
         database: DatabaseId(1),
         retention_policy: None,
         measurements: Some(vec![marker.as_bytes().to_vec()]),
         series: None,
         time: TimeRange::ALL,
         whole_measurements: false,
-    })
+    };
+    Command::StartDelete { version: (1, 1), asked: NodeId(1), target }
 }
 
 impl World {
@@ -291,8 +292,8 @@ impl World {
         let data = self.node(NodeId(1)).expect("it is up").current();
         let mut counts: BTreeMap<String, u64> = BTreeMap::new();
         for delete in &data.pending_deletes {
-            let marker =
-                delete.measurements.as_ref().map(|names| String::from_utf8_lossy(&names[0]).into_owned());
+            let names = delete.target.measurements.as_ref();
+            let marker = names.map(|names| String::from_utf8_lossy(&names[0]).into_owned());
             *counts.entry(marker.unwrap_or_default()).or_default() += 1;
         }
         for marker in &book.acknowledged {
@@ -402,6 +403,29 @@ fn a_leader_that_stops_has_another_lead_at_once() {
         assert!(second.propose(marked("decided")).await.outcome.is_ok());
         let took_ms = world.runtime().monotonic_ms() - since_ms;
         assert!(took_ms < 300, "an election takes longer than {took_ms} ms");
+        world.net.nodes.borrow_mut().clear();
+    });
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_does_not_deny_what_others_were_told() {
+    let simulation = Simulation::new(9);
+    let doors = simulation.clone();
+    simulation.block_on(async move {
+        let world = settled(&doors, 3).await;
+        let (leader, second) =
+            (world.node(NodeId(1)).expect("it is up"), world.node(NodeId(2)).expect("it is up"));
+        let disk = world.disks.borrow()[&NodeId(1)].clone();
+        let before = disk.changes();
+        assert!(second.propose(marked("one")).await.outcome.is_ok());
+        world.runtime().sleep(Duration::from_secs(1)).await;
+        // Half of what it writes is that this is decided, when others know it already.
+        let changes = disk.changes() - before;
+        disk.stop_at_change(disk.changes() + changes / 2, Stopped::Hangs);
+        let decision = second.propose(marked("two")).await;
+        assert!(decision.outcome.is_ok() && leader.current().index < decision.index);
+        let told = leader.present_index(Duration::from_millis(100)).await;
+        assert!(told.is_none_or(|index| index >= decision.index), "{told:?}");
         world.net.nodes.borrow_mut().clear();
     });
 }

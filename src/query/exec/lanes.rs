@@ -15,9 +15,10 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use tidemark_engine::model::TagNames;
-use tidemark_engine::scan::request::{BinaryOp, Expr as ScanExpr, ScanColumn};
+use tidemark_engine::scan::request::{BinaryOp, Expr as ScanExpr, PartialKind, ScanColumn};
 
 use super::legs::{InBatch, Legs};
+use super::selected;
 use super::series_limit::series_keys;
 use super::ties::{TIED_SERIES_MAX, TieOrder};
 use crate::query::control::Control;
@@ -38,6 +39,8 @@ pub enum Way {
     Ordered(usize),
     /// Of those, each tag set's first two in the direction.
     Edge { column: usize, descending: bool },
+    /// All inputs at once, of the times alone at which each tag set has its point; see [`super::selected`].
+    Selected { column: usize, kind: PartialKind },
 }
 
 impl Way {
@@ -114,6 +117,9 @@ impl Way {
         plan: &Plan,
         budget_bytes: u64,
     ) -> Result<Option<TieOrder>> {
+        if matches!(self, Self::Selected { .. }) {
+            return Ok(None);
+        }
         if self == Self::Together
             && (!plan.calls.is_empty() || meeting(source, scan, plan, budget_bytes).await? != Meeting::Some)
         {
@@ -247,7 +253,8 @@ impl<'a, D: DataSource> Lanes<'a, D> {
         }
         let is_plain = self.plan.partials.is_some() || ways.iter().all(|(way, _)| *way == Way::Together);
         if is_plain || !self.meets().await? {
-            ways = vec![(Way::Together, (0..self.plan.calls.len()).collect())];
+            let way = selected::way(self.plan).unwrap_or(Way::Together);
+            ways = vec![(way, (0..self.plan.calls.len()).collect())];
         }
         let Self { plan, source, control, seed, .. } = self;
         self.lanes = ways

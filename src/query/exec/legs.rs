@@ -18,6 +18,7 @@ use super::edges::Edges;
 use super::heap;
 use super::lanes::Way;
 use super::merge::{Merged, MergedScan};
+use super::selected;
 use super::series_limit::{self, RowCap};
 use crate::query::control::Control;
 use crate::query::error::Result;
@@ -444,15 +445,19 @@ pub async fn open<D: DataSource>(
         Some(order) => merged.with_ties(order),
         None => merged,
     };
-    if plan.slimit == 0 && plan.soffset == 0 {
+    let parts = if let Way::Selected { column, kind } = way {
+        selected::parts(source, scan, plan, control, &request, (column, kind)).await?
+    } else if plan.slimit == 0 && plan.soffset == 0 {
         let streams = source.scan(&scan.at.place, &request).await?;
         return Ok(in_order(MergedScan::new(streams, descending, kinds)));
-    }
+    } else {
+        let chosen = series_limit::choose(source, scan, plan, limits.budget_bytes).await?;
+        chosen.into_iter().map(|part| (part.narrowed(&request, plan), Some(part.tag_sets))).collect()
+    };
     let mut streams = Vec::new();
-    for chosen in series_limit::choose(source, scan, plan, limits.budget_bytes).await? {
-        let request = chosen.narrowed(&request, plan);
+    for (request, tag_sets) in parts {
         for stream in source.scan(&scan.at.place, &request).await? {
-            streams.push((stream, chosen.tag_sets.clone()));
+            streams.push((stream, tag_sets.clone()));
         }
     }
     let whole = plan.windows.interval.is_none().then_some(plan.read.0);

@@ -3,7 +3,6 @@
 //! Every core gives its chunks in order, so one chunk per core is held at a time.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
@@ -12,6 +11,7 @@ use tidemark_engine::scan::gather::{RowAt, gather};
 use tidemark_engine::scan::partial::merge_partials;
 use tidemark_engine::scan::request::{PartialColumn, PartialKind, ScanChunk, ScanGroup};
 
+use super::series_limit::TagSets;
 use super::ties::{Step, TieOrder, Ties};
 use crate::query::error::Result;
 use crate::query::rows;
@@ -33,7 +33,7 @@ pub struct MergedScan<S> {
 struct Head<S> {
     stream: S,
     /// The tag sets to be handed on, by their first values; `None`: all.
-    only: Option<Rc<BTreeSet<Vec<Vec<u8>>>>>,
+    only: Option<Rc<TagSets>>,
     chunk: Option<ScanChunk>,
     /// Rows of the chunk already taken.
     at: usize,
@@ -103,15 +103,15 @@ impl<S: ChunkStream> MergedScan<S> {
         }
     }
 
-    /// Streams of parts of a range, each to be restricted to some tag sets. `whole`: the start of the range, where it is
+    /// Streams of parts of a range, each to be restricted to some tag sets, or not. `whole`: the start of the range, where it is
     /// one window.
     pub fn limited(
-        streams: Vec<(S, Rc<BTreeSet<Vec<Vec<u8>>>>)>,
+        streams: Vec<(S, Option<Rc<TagSets>>)>,
         descending: bool,
         kinds: Vec<PartialKind>,
         whole: Option<i64>,
     ) -> Self {
-        let head = |(stream, only)| Head { stream, only: Some(only), chunk: None, at: 0, ended: false };
+        let head = |(stream, only)| Head { stream, only, chunk: None, at: 0, ended: false };
         Self {
             heads: streams.into_iter().map(head).collect(),
             descending,
@@ -293,7 +293,7 @@ impl<S: ChunkStream> MergedScan<S> {
 }
 
 /// Whether a group's first values are one of the tag sets.
-fn is_among(only: &BTreeSet<Vec<Vec<u8>>>, group: &ScanGroup) -> bool {
+fn is_among(only: &TagSets, group: &ScanGroup) -> bool {
     only.first().is_some_and(|any| only.contains(&group.values[..any.len().min(group.values.len())]))
 }
 

@@ -6,10 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use tidemark_engine::model::{TagNames, TimeRange, series_key};
+use tidemark_engine::model::{TagNames, TimeRange};
 use tidemark_engine::pace::Pace;
-use tidemark_engine::scan::filter::{Division, Program, Verdict};
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanRequest, TagFilter};
+use tidemark_engine::scan::first::tag_set_place;
+use tidemark_engine::scan::request::{
+    CatalogKind, CatalogReply, CatalogRequest, ScanRequest, SeriesOrder, TagFilter,
+};
 
 use crate::query::control::Limits;
 use crate::query::error::{QueryError, Result};
@@ -23,11 +25,14 @@ use crate::query::source::catalogs::merge_catalogs;
 /// Most tag sets that are also told to the cores, which compare every series with each.
 const FILTERED_MAX: usize = 64;
 
+/// Values of dimensions.
+pub type TagSets = BTreeSet<Vec<Vec<u8>>>;
+
 /// What is read of a part of the range: one shard group's, or that of several with the same choice.
 pub struct Chosen {
-    time: TimeRange,
-    /// Values of the outermost query's dimensions.
-    pub tag_sets: Rc<BTreeSet<Vec<Vec<u8>>>>,
+    pub time: TimeRange,
+    /// Of the outermost query's dimensions.
+    pub tag_sets: Rc<TagSets>,
 }
 
 impl Chosen {
@@ -36,7 +41,7 @@ impl Chosen {
         let mut narrowed = request.clone();
         narrowed.time =
             TimeRange::new(request.time.start.max(self.time.start), request.time.end.min(self.time.end));
-        if self.tag_sets.len() > FILTERED_MAX {
+        if self.tag_sets.len() > FILTERED_MAX || plan.dimensions.is_empty() {
             return narrowed;
         }
         let is = |(name, value): (&String, &Vec<u8>)| TagFilter::Equal {
@@ -61,28 +66,26 @@ pub async fn choose<D: DataSource>(
     plan: &Plan,
     budget_bytes: u64,
 ) -> Result<Vec<Chosen>> {
-    let program = match &scan.rows {
-        None => None,
-        Some(rows) => Some(Program::compile(rows, Division::Integer)?),
-    };
+    if plan.slimit == 0 {
+        return Ok(Vec::new());
+    }
     let dimensions = &plan.dimensions[..plan.final_dimensions];
-    let dimensions = TagNames::new(dimensions.iter().map(String::as_bytes));
+    let names = TagNames::new(dimensions.iter().map(String::as_bytes));
+    let order = SeriesOrder::TagSets(dimensions.iter().map(|name| name.clone().into_bytes()).collect());
+    // Of each tag set a series is enough, and of these no more than are chosen or passed over.
+    let first = CatalogKind::FirstSeries { order, rows: scan.rows.clone() };
+    let count_max = plan.soffset.saturating_add(plan.slimit);
     let mut chosen: Vec<Chosen> = Vec::new();
     for time in source.group_ranges(&scan.at.place, time_range(plan.read.0, plan.read.1)) {
-        let keys = series_keys(source, scan, time, 0, budget_bytes).await?;
+        let keys = keys_of(source, scan, time, first.clone(), count_max, budget_bytes).await?;
         let mut found: BTreeMap<Vec<u8>, Vec<Vec<u8>>> = BTreeMap::new();
         for key in &keys {
-            let verdict =
-                program.as_ref().map(|program| program.verdict(&|name| series_key::tag_value(key, name)));
-            if matches!(verdict, Some(Verdict::None)) {
-                continue;
-            }
-            let values = dimensions.values(key);
-            found.entry(rank(&plan.dimensions, &values)).or_insert(values);
+            let values = names.values(key);
+            found.entry(tag_set_place(dimensions, &values)).or_insert(values);
         }
         let skip = usize::try_from(plan.soffset).unwrap_or(usize::MAX);
         let keep = usize::try_from(plan.slimit).unwrap_or(usize::MAX);
-        let tag_sets: BTreeSet<Vec<Vec<u8>>> = found.into_values().skip(skip).take(keep).collect();
+        let tag_sets: TagSets = found.into_values().skip(skip).take(keep).collect();
         if tag_sets.is_empty() {
             continue;
         }
@@ -102,12 +105,23 @@ pub async fn series_keys<D: DataSource>(
     limit: u64,
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
+    keys_of(source, scan, time, CatalogKind::Series, limit, budget_bytes).await
+}
+
+async fn keys_of<D: DataSource>(
+    source: &D,
+    scan: &MeasurementScan,
+    time: TimeRange,
+    what: CatalogKind,
+    limit: u64,
+    budget_bytes: u64,
+) -> Result<Vec<Vec<u8>>> {
     let request = CatalogRequest {
         shards: Vec::new(),
         measurements: Some(vec![scan.at.schema.measurement.clone()]),
         time,
         series: scan.series.clone(),
-        what: CatalogKind::Series,
+        what,
         limit,
         budget_bytes,
     };
@@ -136,14 +150,6 @@ pub async fn check_series<D: DataSource>(
         }
     }
     Ok(())
-}
-
-/// By what tag sets are ordered: the names of the tags there are, then their values, joined.
-pub fn rank(dimensions: &[String], values: &[Vec<u8>]) -> Vec<u8> {
-    let there = || dimensions.iter().zip(values).filter(|(_, value)| !value.is_empty());
-    let names: Vec<&[u8]> = there().map(|(name, _)| name.as_bytes()).collect();
-    let values: Vec<&[u8]> = there().map(|(_, value)| value.as_slice()).collect();
-    [names, values].concat().join(&b'|')
 }
 
 /// `top(f, n)` and `bottom(f, n)` see only the first rows of a tag set in each shard group when the query has a LIMIT:
@@ -206,20 +212,5 @@ impl RowCap {
             batch.columns =
                 batch.columns.iter().map(|column| crate::query::rows::take(column, &kept)).collect();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn tag_sets_that_have_more_of_the_first_tags_come_first() {
-        let dimensions = ["dc".to_owned(), "host".to_owned()];
-        let rank = |dc: &str, host: &str| super::rank(&dimensions, &[dc.into(), host.into()]);
-        assert_eq!(rank("x", "a"), b"dc|host|x|a");
-        assert_eq!(rank("", "a"), b"host|a");
-        assert_eq!(rank("", ""), b"");
-        let mut ranks = [rank("", "a"), rank("x", ""), rank("x", "b"), rank("", "")];
-        ranks.sort();
-        assert_eq!(ranks, [rank("", ""), rank("x", "b"), rank("x", ""), rank("", "a")]);
     }
 }

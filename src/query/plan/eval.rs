@@ -69,7 +69,7 @@ pub fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Resul
             {
                 return Ok(ScanExpr::Matches {
                     left: Box::new(left),
-                    pattern: regex.pattern.clone(),
+                    pattern: regex.translated(),
                     negated: binary.op == BinaryOp::NotMatches,
                 });
             }

@@ -6,12 +6,14 @@ use std::future::Future;
 use std::pin::Pin;
 
 use hashbrown::HashMap;
-use regex::Regex;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::pace::Pace;
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema};
+use tidemark_engine::scan::request::{
+    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, TagFilter,
+};
 
 use crate::influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind};
+use crate::influxql::regex::Pattern;
 
 use super::columns::{field_name, text};
 use super::compile::{Compiled, CompiledSource};
@@ -20,6 +22,7 @@ use crate::query::control::Limits;
 use crate::query::error::{QueryError, Result};
 use crate::query::source::catalogs::{merge_catalogs, merge_schemas};
 use crate::query::source::{DataSource, Place};
+use crate::query::tag_filter::matching;
 
 /// Nanoseconds, about, that a source takes to be looked up, a name of its schema, and a call that a pattern stands for.
 const SOURCE_NS: u64 = 1_000;
@@ -146,33 +149,56 @@ async fn add_tags_of_database<D: DataSource>(
     found: &mut Vec<MeasurementSchema>,
     limits: &Limits,
 ) -> Result<()> {
-    let (measurements, pattern) = match name {
-        MeasurementName::Regex(regex) => (None, Some(compile_pattern(&regex.pattern)?)),
-        MeasurementName::Name(name) => (Some(vec![name.clone().into_bytes()]), None),
-        MeasurementName::BackReference => return Ok(()),
-    };
-    for mut schema in schemas_of_database(source, place, measurements, limits).await? {
-        let name = String::from_utf8_lossy(&schema.measurement);
-        if pattern.as_ref().is_none_or(|pattern| pattern.is_match(&name)) {
-            schema.fields.clear();
-            merge_schemas(found, vec![schema]);
-        }
-    }
+    let named = Named::new(name)?;
+    let mut all = schemas_of_database(source, place, &named, limits).await?;
+    all.retain(|schema| named.has(schema));
+    all.iter_mut().for_each(|schema| schema.fields.clear());
+    merge_schemas(found, all);
     Ok(())
+}
+
+/// The measurements that a name stands for.
+#[derive(Default)]
+struct Named {
+    /// `None`: a pattern decides.
+    measurements: Option<Vec<Vec<u8>>>,
+    pattern: Option<Pattern>,
+    /// The pattern for the cores, which then open those measurements alone.
+    series: Option<TagFilter>,
+}
+
+impl Named {
+    fn new(name: &MeasurementName) -> Result<Self> {
+        Ok(match name {
+            MeasurementName::Name(name) => {
+                Self { measurements: Some(vec![name.clone().into_bytes()]), ..Self::default() }
+            }
+            MeasurementName::Regex(regex) => Self {
+                measurements: None,
+                pattern: Some(regex.compile().map_err(QueryError::statement)?),
+                series: Some(matching(regex, b"_name".to_vec(), false)),
+            },
+            MeasurementName::BackReference => Self { measurements: Some(Vec::new()), ..Self::default() },
+        })
+    }
+
+    fn has(&self, schema: &MeasurementSchema) -> bool {
+        self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&schema.measurement))
+    }
 }
 
 /// What measurements have in all policies of a database, at any time; each policy's for itself.
 async fn schemas_of_database<D: DataSource>(
     source: &D,
     place: &Place,
-    measurements: Option<Vec<Vec<u8>>>,
+    named: &Named,
     limits: &Limits,
 ) -> Result<Vec<MeasurementSchema>> {
     let request = CatalogRequest {
         shards: Vec::new(),
-        measurements,
+        measurements: named.measurements.clone(),
         time: TimeRange::ALL,
-        series: None,
+        series: named.series.clone(),
         what: CatalogKind::Schema,
         limit: 0,
         budget_bytes: limits.budget_bytes,
@@ -215,8 +241,9 @@ async fn fields_elsewhere<D: DataSource>(
     limits: &Limits,
 ) -> Result<HashMap<Vec<u8>, Vec<String>>> {
     let names = found.iter().map(|schema| schema.measurement.clone()).collect();
+    let names = Named { measurements: Some(names), ..Named::default() };
     let mut elsewhere: HashMap<Vec<u8>, Vec<String>> = HashMap::new();
-    for schema in schemas_of_database(source, place, Some(names), limits).await? {
+    for schema in schemas_of_database(source, place, &names, limits).await? {
         let is_field = |name: &&String| schema.fields.iter().any(|(field, _)| field == name.as_bytes());
         let fields: Vec<String> = unknown.iter().filter(is_field).cloned().collect();
         elsewhere.entry(schema.measurement).or_default().extend(fields);
@@ -232,16 +259,15 @@ pub async fn schemas<D: DataSource>(
     time: TimeRange,
     limits: &Limits,
 ) -> Result<Vec<MeasurementSchema>> {
-    let (measurements, pattern) = match name {
-        MeasurementName::Name(name) => (Some(vec![name.clone().into_bytes()]), None),
-        MeasurementName::Regex(regex) => (None, Some(compile_pattern(&regex.pattern)?)),
-        MeasurementName::BackReference => return Err(QueryError::statement("invalid measurement")),
-    };
+    if *name == MeasurementName::BackReference {
+        return Err(QueryError::statement("invalid measurement"));
+    }
+    let named = Named::new(name)?;
     let request = CatalogRequest {
         shards: Vec::new(),
-        measurements,
+        measurements: named.measurements.clone(),
         time,
-        series: None,
+        series: named.series.clone(),
         what: CatalogKind::Schema,
         limit: 0,
         budget_bytes: limits.budget_bytes,
@@ -256,18 +282,8 @@ pub async fn schemas<D: DataSource>(
         }
         _ => Vec::new(),
     };
-    if let Some(pattern) = pattern {
-        found.retain(|schema| pattern.is_match(&String::from_utf8_lossy(&schema.measurement)));
-    }
+    found.retain(|schema| named.has(schema));
     Ok(found)
-}
-
-/// A pattern of the language, compiled within bounds.
-pub fn compile_pattern(pattern: &str) -> Result<Regex> {
-    regex::RegexBuilder::new(pattern)
-        .size_limit(10 << 20)
-        .build()
-        .map_err(|error| QueryError::statement(format!("invalid regular expression: {error}")))
 }
 
 /// The type a name has in some sources.
@@ -420,8 +436,8 @@ async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, pace: &Pace) -
             Expr::VarRef(var) => dimensions.push(var.name.clone()),
             Expr::Wildcard(_) => dimensions.extend(tags.iter().cloned()),
             Expr::Regex(regex) => {
-                let pattern = compile_pattern(&regex.pattern)?;
-                dimensions.extend(tags.iter().filter(|tag| pattern.is_match(tag)).cloned());
+                let pattern = regex.compile().map_err(QueryError::statement)?;
+                dimensions.extend(tags.iter().filter(|tag| pattern.is_match(tag.as_bytes())).cloned());
             }
             _ => {}
         }
@@ -450,8 +466,8 @@ async fn expand_field(
             }
         }
         Expr::Regex(regex) => {
-            let pattern = compile_pattern(&regex.pattern)?;
-            for (name, found) in candidates.iter().filter(|(name, _)| pattern.is_match(name)) {
+            let pattern = regex.compile().map_err(QueryError::statement)?;
+            for (name, found) in candidates.iter().filter(|(name, _)| pattern.is_match(name.as_bytes())) {
                 out.push(Field { expr: typed(name, *found), alias: None });
             }
         }
@@ -465,7 +481,7 @@ async fn expand_field(
                     return Err(QueryError::statement(format!("unable to use tag wildcard in {name}()")));
                 }
                 Expr::Wildcard(_) => None,
-                Expr::Regex(regex) => Some(compile_pattern(&regex.pattern)?),
+                Expr::Regex(regex) => Some(regex.compile().map_err(QueryError::statement)?),
                 _ => {
                     out.push(field);
                     return Ok(());
@@ -474,7 +490,7 @@ async fn expand_field(
             let prefix = field_name(&field);
             for (candidate, found) in candidates {
                 if !is_expandable(name, *found)
-                    || pattern.as_ref().is_some_and(|pattern| !pattern.is_match(candidate))
+                    || pattern.as_ref().is_some_and(|pattern| !pattern.is_match(candidate.as_bytes()))
                 {
                     continue;
                 }

@@ -11,6 +11,7 @@ use super::eval::scan_expr;
 use super::rewrite::{MeasurementAt, ResolvedSource, type_in};
 use super::types::{Type, data_type};
 use crate::query::error::Result;
+use crate::query::tag_filter::matching;
 
 /// A condition whose names that are fields in any of the sources are so in all.
 pub fn typed<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
@@ -145,12 +146,8 @@ pub fn tag_filter(condition: &Expr, at: &MeasurementAt) -> Option<TagFilter> {
                     (BinaryOp::NotEqual, Expr::String(value)) => {
                         Some(TagFilter::NotEqual { name, value: value.clone().into_bytes() })
                     }
-                    (BinaryOp::Matches, Expr::Regex(regex)) => {
-                        Some(TagFilter::Matches { name, pattern: regex.pattern.clone() })
-                    }
-                    (BinaryOp::NotMatches, Expr::Regex(regex)) => {
-                        Some(TagFilter::NotMatches { name, pattern: regex.pattern.clone() })
-                    }
+                    (BinaryOp::Matches, Expr::Regex(regex)) => Some(matching(regex, name, false)),
+                    (BinaryOp::NotMatches, Expr::Regex(regex)) => Some(matching(regex, name, true)),
                     _ => None,
                 }
             }
@@ -204,5 +201,8 @@ mod tests {
         let both = TagFilter::And(vec![equal("b", "0"), or(&["1", "2"])]);
         assert_eq!(filter("b = '0' AND (a = '1' OR a = '2')"), Some(both));
         assert_eq!(filter("a = '1' OR v = 2"), None);
+        assert_eq!(filter("a =~ /^(1|2)$/"), Some(or(&["1", "2"])));
+        let like = TagFilter::Matches { name: b"a".to_vec(), pattern: "x\\{y".to_owned() };
+        assert_eq!(filter("a =~ /x{y/"), Some(like), "as it is read here");
     }
 }

@@ -82,7 +82,7 @@ async fn estimate(
             found = union(found, names, request.pace).await;
             continue;
         }
-        match catalog::series(source, &place, &Names::all(), &Condition::default(), request).await {
+        match catalog::series(source, &place, &Names::all(), &Condition::default(), 0, request).await {
             Ok(keys) => {
                 found = union(found, keys, request.pace).await;
             }
@@ -122,7 +122,7 @@ async fn count(
         let all_tags: BTreeSet<&[u8]> =
             schemas.iter().flat_map(|schema| &schema.tag_keys).map(Vec::as_slice).collect();
         let grouping = dimensions(&statement.dimensions, &all_tags)?;
-        for key in catalog::series(source, &place, &names, &condition, request).await? {
+        for key in catalog::series(source, &place, &names, &condition, 0, request).await? {
             let measurement = series_key::measurement(&key).into_owned();
             let tags = grouping
                 .iter()

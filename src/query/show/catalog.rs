@@ -3,10 +3,11 @@
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::pace::sorted::sorted;
 use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanCost, TagFilter,
+    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanCost, SeriesOrder, TagFilter,
 };
 
 use crate::influxql::ast::{Expr, Measurement, MeasurementName, Source};
+use crate::influxql::regex::Pattern;
 use crate::query::error::{QueryError, Result};
 use crate::query::plan::condition::{self, Clock};
 use crate::query::source::catalogs::merge_catalogs;
@@ -21,7 +22,7 @@ pub struct Names {
     /// No clause: all.
     all: bool,
     exact: Vec<Vec<u8>>,
-    patterns: Vec<regex::bytes::Regex>,
+    patterns: Vec<Pattern>,
 }
 
 impl Names {
@@ -162,13 +163,14 @@ async fn ask(
     time: TimeRange,
     series: Option<TagFilter>,
     what: CatalogKind,
+    limit: u64,
 ) -> Result<Option<CatalogReply>> {
     if measurements.as_ref().is_some_and(Vec::is_empty) || time.is_empty() {
         return Ok(None);
     }
     let budget_bytes = request.budget_bytes;
     let question =
-        CatalogRequest { shards: Vec::new(), measurements, time, series, what, limit: 0, budget_bytes };
+        CatalogRequest { shards: Vec::new(), measurements, time, series, what, limit, budget_bytes };
     Ok(merge_catalogs(source.catalog(place, &question).await?, request.pace).await)
 }
 
@@ -182,7 +184,7 @@ async fn all_measurements(
     place: &Place,
     request: &Request<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    match ask(source, place, request, None, TimeRange::ALL, None, CatalogKind::Measurements).await? {
+    match ask(source, place, request, None, TimeRange::ALL, None, CatalogKind::Measurements, 0).await? {
         None => Ok(Vec::new()),
         Some(CatalogReply::Measurements(names)) => Ok(names),
         Some(_) => unexpected(),
@@ -208,7 +210,7 @@ pub async fn schema(
     request: &Request<'_>,
 ) -> Result<Vec<MeasurementSchema>> {
     let listed = names.listed(source, place, request).await?;
-    match ask(source, place, request, listed, time, None, CatalogKind::Schema).await? {
+    match ask(source, place, request, listed, time, None, CatalogKind::Schema, 0).await? {
         None => Ok(Vec::new()),
         Some(CatalogReply::Schema(schemas)) => Ok(schemas),
         Some(_) => unexpected(),
@@ -251,18 +253,23 @@ fn joined<T>(lists: Vec<Vec<T>>) -> Vec<T> {
     first
 }
 
-/// Canonical keys of the series for which a condition holds, sorted.
+/// Canonical keys of the series for which a condition holds, sorted. `count_max`: no more than the first ones are wanted, in
+/// order of their tags, or of keys where there is a time range; 0 is all.
 pub async fn series(
     source: &impl DataSource,
     place: &Place,
     names: &Names,
     condition: &Condition,
+    count_max: u64,
     request: &Request<'_>,
 ) -> Result<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     for (filter, measurements) in filters(source, place, names, condition, request).await? {
-        match ask(source, place, request, measurements, condition.time(), filter, CatalogKind::Series).await?
-        {
+        let what = match count_max > 0 && condition.time.is_none() {
+            true => CatalogKind::FirstSeries { order: SeriesOrder::Tags, rows: None },
+            false => CatalogKind::Series,
+        };
+        match ask(source, place, request, measurements, condition.time(), filter, what, count_max).await? {
             None => {}
             Some(CatalogReply::Series(found)) => keys.push(found),
             Some(_) => return unexpected(),
@@ -271,19 +278,21 @@ pub async fn series(
     Ok(sorted(joined(keys), request.pace).await)
 }
 
-/// (measurement, tag, value) of the series for which a condition holds.
+/// (measurement, tag, value) of the series for which a condition holds; `count_max`: the first ones of each measurement, 0 is
+/// all.
 pub async fn tag_values_where(
     source: &impl DataSource,
     place: &Place,
     names: &Names,
     keys: &[Vec<u8>],
     condition: &Condition,
+    count_max: u64,
     request: &Request<'_>,
 ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
     let mut values: Vec<Vec<_>> = Vec::new();
     for (filter, measurements) in filters(source, place, names, condition, request).await? {
         let what = CatalogKind::TagValues { keys: keys.to_vec() };
-        match ask(source, place, request, measurements, condition.time(), filter, what).await? {
+        match ask(source, place, request, measurements, condition.time(), filter, what, count_max).await? {
             None => {}
             Some(CatalogReply::TagValues(found)) => values.push(found),
             Some(_) => return unexpected(),
@@ -299,12 +308,12 @@ pub async fn tag_values(
     keys: Vec<Vec<u8>>,
     request: &Request<'_>,
 ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-    tag_values_where(source, place, &Names::all(), &keys, &Condition::default(), request).await
+    tag_values_where(source, place, &Names::all(), &keys, &Condition::default(), 0, request).await
 }
 
 /// What the cores would have to read for everything; its number of series counts a series once per shard.
 pub async fn cost(source: &impl DataSource, place: &Place, request: &Request<'_>) -> Result<ScanCost> {
-    match ask(source, place, request, None, TimeRange::ALL, None, CatalogKind::Cost).await? {
+    match ask(source, place, request, None, TimeRange::ALL, None, CatalogKind::Cost, 0).await? {
         None => Ok(ScanCost::default()),
         Some(CatalogReply::Cost(cost)) => Ok(cost),
         Some(_) => unexpected(),

@@ -1,8 +1,11 @@
 //! SHOW of what the catalogue of the cluster knows, and of running queries.
 
+use tidemark_engine::model::NodeId;
+
+use crate::cores::Reject;
 use crate::influxql::display::rfc3339;
 use crate::influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
-use crate::meta::{Data, NodeInfo, Privilege, ShardInfo, UserInfo};
+use crate::meta::{Data, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{Cell, ResultSink, Series};
 
@@ -127,6 +130,15 @@ fn seconds(time: i64) -> String {
     rfc3339(time.div_euclid(SECOND).saturating_mul(SECOND))
 }
 
+/// An owner of a shard; one that still fetches its copy, or goes, says so.
+fn shown(owner: &ShardOwner) -> String {
+    match owner.state {
+        OwnerState::Joining => format!("{} (copying)", owner.node),
+        OwnerState::Serving => owner.node.to_string(),
+        OwnerState::Leaving => format!("{} (leaving)", owner.node),
+    }
+}
+
 pub async fn shards(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
     let columns = [
         "id",
@@ -143,8 +155,7 @@ pub async fn shards(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
                 let row = |shard: &ShardInfo| {
-                    let owners: Vec<String> =
-                        shard.owners.iter().map(|owner| owner.node.to_string()).collect();
+                    let owners: Vec<String> = shard.owners.iter().map(shown).collect();
                     vec![
                         integer(shard.id.0),
                         Cell::text(database.name.as_str()),
@@ -184,20 +195,66 @@ pub async fn shard_groups(meta: &Data, sink: &mut impl ResultSink) -> Result<()>
     send(sink, "shard groups", &columns, rows).await
 }
 
-pub async fn servers(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
-    let rows = |wanted: fn(&NodeInfo) -> bool| {
-        let row = |node: &NodeInfo| {
-            vec![
-                integer(node.id.0),
-                Cell::text(node.http_address.as_str()),
-                Cell::text(node.tcp_address.as_str()),
-            ]
-        };
-        meta.nodes.iter().filter(|node| wanted(node)).map(row).collect()
+/// What the catalogue does not tell of the nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodesNow {
+    pub leader: Option<NodeId>,
+    /// They lack something that others have.
+    pub behind: Vec<NodeId>,
+    /// And for how long nothing was heard of them, ns.
+    pub silent: Vec<(NodeId, u64)>,
+}
+
+impl NodesNow {
+    fn state(&self, node: NodeId) -> String {
+        match self.silent.iter().find(|(silent, _)| *silent == node) {
+            Some((_, ns)) => {
+                let seconds = i64::try_from(*ns).unwrap_or(i64::MAX) / SECOND * SECOND;
+                format!("silent for {}", format_duration_go(seconds))
+            }
+            None if self.behind.contains(&node) => "catching up".to_owned(),
+            None => "up".to_owned(),
+        }
+    }
+}
+
+pub async fn servers(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) -> Result<()> {
+    let row = |node: &NodeInfo, role: &str| {
+        let version = meta.members.iter().find(|member| member.node == node.id);
+        vec![
+            integer(node.id.0),
+            Cell::text(node.http_address.as_str()),
+            Cell::text(node.tcp_address.as_str()),
+            Cell::text(role),
+            Cell::text(now.state(node.id)),
+            Cell::text(version.map_or("", |member| &member.version)),
+        ]
     };
-    let columns = ["id", "http_addr", "tcp_addr"];
-    send(sink, "data_nodes", &columns, rows(|node| node.is_data)).await?;
-    send(sink, "meta_nodes", &columns, rows(|node| node.is_meta)).await
+    let columns = ["id", "http_addr", "tcp_addr", "role", "state", "version"];
+    let data = meta.nodes.iter().filter(|node| node.is_data).map(|node| row(node, "data"));
+    send(sink, "data_nodes", &columns, data.collect()).await?;
+    let role = |node: &NodeInfo| if now.leader == Some(node.id) { "leader" } else { "follower" };
+    let meta = meta.nodes.iter().filter(|node| node.is_meta).map(|node| row(node, role(node)));
+    send(sink, "meta_nodes", &columns, meta.collect()).await
+}
+
+pub async fn rejects(rejects: &[Reject], sink: &mut impl ResultSink) -> Result<()> {
+    let row = |reject: &Reject| {
+        let texts = [
+            &reject.reason,
+            &reject.line,
+            &reject.database,
+            &reject.retention_policy,
+            &reject.precision,
+            &reject.sender,
+        ];
+        let mut row = vec![Cell::Time(reject.time_ns)];
+        row.extend(texts.map(|text| Cell::text(text.as_str())));
+        row
+    };
+    let columns = ["time", "reason", "line", "database", "retention_policy", "precision", "sender"];
+    let rows: Vec<_> = rejects.iter().map(row).collect();
+    if rows.is_empty() { Ok(()) } else { send(sink, "rejects", &columns, rows).await }
 }
 
 pub async fn queries(running: &[RunningQuery], sink: &mut impl ResultSink) -> Result<()> {

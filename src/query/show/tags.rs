@@ -3,11 +3,12 @@
 //! Both are about all retention policies of a database: qualifiers of their sources are read over, and so are SLIMIT and
 //! SOFFSET, as InfluxDB does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tidemark_engine::model::{TimeRange, series_key};
 
-use crate::influxql::ast::{BinaryOp, Expr, ShowTagKeys, ShowTagValues, TagKeyMatch};
+use crate::influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, TagKeyMatch};
+use crate::influxql::regex::Pattern;
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{Cell, Cut, ResultSink};
 use crate::query::source::DataSource;
@@ -32,7 +33,7 @@ pub async fn tag_keys(
                 keys.entry(schema.measurement).or_default().extend(schema.tag_keys);
             }
         } else {
-            for key in catalog::series(source, &place, &names, &condition, request).await? {
+            for key in catalog::series(source, &place, &names, &condition, 0, request).await? {
                 let of_measurement = keys.entry(series_key::measurement(&key).into_owned()).or_default();
                 of_measurement.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()));
                 request.pace.spent(ROW_NS).await;
@@ -59,17 +60,21 @@ pub async fn tag_values(
     // `value` is the column of the answer, not a tag.
     let of_value = condition.expr.as_ref().and_then(|expr| part(expr, true));
     condition.expr = condition.expr.as_ref().and_then(|expr| part(expr, false));
+    let patterns = patterns(of_value.as_ref())?;
     let names = Names::new(&statement.sources)?;
+    let page = Page { limit: statement.limit, offset: statement.offset };
+    let count_max = if of_value.is_none() { page.rows_read() } else { 0 };
     let mut values: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, Vec<u8>)>> = BTreeMap::new();
     for place in places {
         let keys = keys_matching(&statement.keys, source, &place, &names, request).await?;
         if keys.is_empty() {
             continue;
         }
-        let found = catalog::tag_values_where(source, &place, &names, &keys, &condition, request).await?;
+        let found =
+            catalog::tag_values_where(source, &place, &names, &keys, &condition, count_max, request).await?;
         for (measurement, key, value) in found {
             if match &of_value {
-                Some(expr) => value_holds(expr, &value)?,
+                Some(expr) => value_holds(expr, &patterns, &value),
                 None => true,
             } {
                 values.entry(measurement).or_default().insert((key, value));
@@ -79,7 +84,6 @@ pub async fn tag_values(
     }
     for (measurement, pairs) in values {
         let rows = pairs.into_iter().map(|(key, value)| vec![Cell::String(key), Cell::String(value)]);
-        let page = Page { limit: statement.limit, offset: statement.offset };
         send(sink, request.pace, Cut::Series, &measurement, &["key", "value"], rows, page).await?;
     }
     Ok(())
@@ -135,25 +139,40 @@ fn part(expr: &Expr, of_value: bool) -> Option<Expr> {
     }
 }
 
+/// The patterns of a condition, each compiled once.
+fn patterns(expr: Option<&Expr>) -> Result<HashMap<Regex, Pattern>> {
+    let mut regexes = Vec::new();
+    if let Some(expr) = expr {
+        expr.walk(&mut |expr| {
+            if let Expr::Regex(regex) = expr {
+                regexes.push(regex.clone());
+            }
+        });
+    }
+    let compile = |regex: Regex| Ok((regex.clone(), regex.compile().map_err(QueryError::statement)?));
+    regexes.into_iter().map(compile).collect()
+}
+
 /// Whether a condition made of comparisons of `value` holds. A comparison with anything but text is false.
-fn value_holds(expr: &Expr, value: &[u8]) -> Result<bool> {
+fn value_holds(expr: &Expr, patterns: &HashMap<Regex, Pattern>, value: &[u8]) -> bool {
     let binary = match expr {
-        Expr::Paren(inner) => return value_holds(inner, value),
+        Expr::Paren(inner) => return value_holds(inner, patterns, value),
         Expr::Binary(binary) => binary,
-        _ => return Ok(true),
+        _ => return true,
     };
+    let matches = |regex| patterns.get(regex).is_some_and(|pattern| pattern.is_match(value));
     let other = if matches!(binary.left, Expr::VarRef(_)) { &binary.right } else { &binary.left };
-    Ok(match (binary.op, other) {
-        (BinaryOp::And, _) => value_holds(&binary.left, value)? && value_holds(&binary.right, value)?,
-        (BinaryOp::Or, _) => value_holds(&binary.left, value)? || value_holds(&binary.right, value)?,
+    match (binary.op, other) {
+        (BinaryOp::And, _) => {
+            value_holds(&binary.left, patterns, value) && value_holds(&binary.right, patterns, value)
+        }
+        (BinaryOp::Or, _) => {
+            value_holds(&binary.left, patterns, value) || value_holds(&binary.right, patterns, value)
+        }
         (BinaryOp::Equal, Expr::String(text)) => text.as_bytes() == value,
         (BinaryOp::NotEqual, Expr::String(text)) => text.as_bytes() != value,
-        (BinaryOp::Matches, Expr::Regex(regex)) => {
-            regex.compile().map_err(QueryError::statement)?.is_match(value)
-        }
-        (BinaryOp::NotMatches, Expr::Regex(regex)) => {
-            !regex.compile().map_err(QueryError::statement)?.is_match(value)
-        }
+        (BinaryOp::Matches, Expr::Regex(regex)) => matches(regex),
+        (BinaryOp::NotMatches, Expr::Regex(regex)) => !matches(regex),
         _ => false,
-    })
+    }
 }

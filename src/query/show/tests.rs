@@ -118,7 +118,7 @@ impl DataSource for Catalog {
             names.dedup();
             replies.push(match &request.what {
                 CatalogKind::Measurements => CatalogReply::Measurements(names),
-                CatalogKind::Series => {
+                CatalogKind::Series | CatalogKind::FirstSeries { .. } => {
                     let mut keys: Vec<_> = mine.iter().map(|(key, ..)| key.as_bytes().to_vec()).collect();
                     keys.sort();
                     CatalogReply::Series(keys)

@@ -27,22 +27,29 @@ pub async fn merge_catalogs(replies: Vec<CatalogReply>, pace: &Pace) -> Option<C
     Some(merged)
 }
 
-/// Joins schemas by measurement: all fields with all their types, all tag keys.
-pub fn merge_schemas(into: &mut Vec<MeasurementSchema>, from: Vec<MeasurementSchema>) {
+/// Joins schemas by measurement: all fields with all their types, all tag keys. Both lists are walked once, for there may be a
+/// hundred thousand measurements; `from` may have one several times.
+pub fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<MeasurementSchema>) {
+    from.sort_by(|a, b| a.measurement.cmp(&b.measurement));
+    let mut held = std::mem::take(into).into_iter().peekable();
+    into.reserve(held.len().max(from.len()));
     for schema in from {
-        match into.binary_search_by(|held| held.measurement.cmp(&schema.measurement)) {
-            Ok(at) => {
-                let held = &mut into[at];
-                held.fields.extend(schema.fields);
-                held.fields.sort_unstable();
-                held.fields.dedup();
-                held.tag_keys.extend(schema.tag_keys);
-                held.tag_keys.sort_unstable();
-                held.tag_keys.dedup();
+        while let Some(before) = held.next_if(|held| held.measurement <= schema.measurement) {
+            into.push(before);
+        }
+        match into.last_mut().filter(|last| last.measurement == schema.measurement) {
+            Some(last) => {
+                last.fields.extend(schema.fields);
+                last.fields.sort_unstable();
+                last.fields.dedup();
+                last.tag_keys.extend(schema.tag_keys);
+                last.tag_keys.sort_unstable();
+                last.tag_keys.dedup();
             }
-            Err(at) => into.insert(at, schema),
+            None => into.push(schema),
         }
     }
+    into.extend(held);
 }
 
 fn add_costs(into: &mut ScanCost, from: &ScanCost) {
@@ -52,4 +59,30 @@ fn add_costs(into: &mut ScanCost, from: &ScanCost) {
     into.files += from.files;
     into.blocks += from.blocks;
     into.block_bytes += from.block_bytes;
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_engine::model::FieldType;
+
+    use super::*;
+
+    #[test]
+    fn schemas_are_joined_by_measurement_whoever_knows_what_of_it() {
+        let schema = |measurement: &str, field: &str, tag: &str| MeasurementSchema {
+            measurement: measurement.into(),
+            fields: vec![(field.into(), FieldType::Float)],
+            tag_keys: vec![tag.into()],
+        };
+        let mut all = vec![schema("b", "v", "h"), schema("d", "v", "h")];
+        merge_schemas(&mut all, vec![schema("e", "v", "h"), schema("a", "v", "h"), schema("b", "u", "h")]);
+        merge_schemas(&mut all, vec![schema("d", "v", "g"), schema("d", "w", "h")]);
+        let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
+        let shown = all.iter().map(|schema| {
+            let fields: Vec<String> = schema.fields.iter().map(|field| text(&field.0)).collect();
+            let tags: Vec<String> = schema.tag_keys.iter().map(text).collect();
+            format!("{}:{}/{}", text(&schema.measurement), fields.concat(), tags.concat())
+        });
+        assert_eq!(shown.collect::<Vec<_>>(), ["a:v/h", "b:uv/h", "d:vw/gh", "e:v/h"]);
+    }
 }

@@ -5,6 +5,8 @@
 //! What exists is told of whole shards, as InfluxDB does, whatever part of their time is asked about. What the cores said
 //! of a measurement is [`kept`](super::kept); those that have no series with the tags asked for are then left out. Only the
 //! node itself knows at once of new series, so that it alone leaves out cores of its own.
+//!
+//! A node that was away asks others for its own shards, too, until it has caught up.
 
 mod served;
 
@@ -13,10 +15,10 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_lite::future::{poll_once, zip};
 use hashbrown::HashMap;
-use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::{NodeId, ShardId, TimeRange};
 use tidemark_engine::pace::Pace;
 use tidemark_engine::pace::sorted::let_go;
@@ -24,10 +26,11 @@ use tidemark_engine::scan::request::{
     CatalogKind, CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef, TagFilter,
 };
 use tidemark_engine::together::together;
+use tidemark_engine::{Error, Result as EngineResult};
 
 use super::catalogs::merge_catalogs;
 use super::kept::{Answer, Kept, Question, What};
-use super::peers::{Away, Owner, Peers};
+use super::peers::{Away, Care, Owner, Peers, Trust};
 use super::tag_cores::{SERIES_MAX, TagCores};
 use crate::cores::{Cores, ScanStream};
 use crate::meta::{Data, RetentionPolicyInfo};
@@ -40,6 +43,10 @@ const FINDING_BYTES_MAX: u64 = 4 << 20;
 
 /// After finding out where series are, so many times as long there is no other: new series may make all of it void.
 const FINDING_PAUSE: u64 = 20;
+
+/// Whoever asks waits so long for deletes that this node has missed, and looks this often.
+const DELETES_MAX: Duration = Duration::from_secs(4);
+const DELETE_LOOKS: Duration = Duration::from_millis(10);
 
 /// Shards of this node by the core that has them.
 type ByCore = BTreeMap<usize, Vec<ShardRef>>;
@@ -61,16 +68,26 @@ pub struct FanOut {
     next_finding_ns: Rc<Cell<u64>>,
     /// The cores of this node's shards, as of the catalogue with this index: other nodes name shards alone.
     placements: Rc<RefCell<(u64, Rc<HashMap<ShardId, usize>>)>>,
+    /// Of the statement: a node was asked that has not caught up.
+    may_lack_rows: Rc<Cell<bool>>,
+    /// Of the statement, too.
+    trust: Rc<Trust>,
 }
 
 impl FanOut {
     pub fn new(cores: Cores, peers: Peers) -> Self {
-        Self { cores, peers, kept: Rc::default(), next_finding_ns: Rc::default(), placements: Rc::default() }
+        let (kept, next_finding_ns, placements, may_lack_rows, trust) = Default::default();
+        Self { cores, peers, kept, next_finding_ns, placements, may_lack_rows, trust }
     }
 
-    /// The same data, asked for by this way to the cores.
+    /// The same data, asked for by a statement that has this way to the cores.
     pub fn through(&self, cores: Cores) -> Self {
-        Self { cores, ..self.clone() }
+        Self { cores, may_lack_rows: Rc::default(), trust: Rc::default(), ..self.clone() }
+    }
+
+    /// Whether the statement's answer came from nodes that may not have had everything yet.
+    pub fn may_lack_rows(&self) -> bool {
+        self.may_lack_rows.get()
     }
 
     fn this(&self) -> NodeId {
@@ -136,9 +153,11 @@ impl FanOut {
         Ok(known)
     }
 
-    /// The shards of a place that overlap a time range.
-    fn shards(&self, place: &Place, time: TimeRange) -> Shards {
-        let (data, this) = (self.cores.view().current(), self.this());
+    /// The shards of a place that overlap a time range. A node that may lack rows leaves its own to others, if there are any who lack
+    /// less; `is_last_resort`: they did not answer.
+    fn shards(&self, place: &Place, time: TimeRange, is_last_resort: bool) -> Shards {
+        let (data, this, lag) = (self.cores.view().current(), self.this(), self.cores.lag());
+        let is_behind = lag.is_behind(this);
         let mut shards = Shards::default();
         // Gone since the statement was checked: there is nothing to read.
         let Some(policy) = data.retention_policy(&place.database, &place.retention_policy) else {
@@ -147,17 +166,42 @@ impl FanOut {
         for group in policy.groups_in(time) {
             for info in &group.shards {
                 let shard = ShardRef { shard: info.id, group: group.id };
-                match self.cores.core_of(info).filter(|_| info.serving().any(|node| node == this)) {
-                    Some(core) => shards.here.entry(core).or_default().push(shard),
-                    None => {
+                let is_better =
+                    |node| node != this && lag.lack_of(node) < lag.lack_of(this) && self.peers.is_there(node);
+                let is_here = info.serving().any(|node| node == this);
+                match self.cores.core_of(info).filter(|_| is_here) {
+                    Some(core) if !is_behind || is_last_resort || !info.serving().any(is_better) => {
+                        self.may_lack_rows.set(self.may_lack_rows.get() || is_behind);
+                        shards.here.entry(core).or_default().push(shard);
+                    }
+                    _ => {
                         // Which of its cores has a shard, the node itself says.
-                        let owners = info.serving().map(|node| Owner { node, core: 0 });
-                        shards.away.push(Away { shard, owners: owners.collect(), time: group.range() });
+                        let owners = info.serving().filter(|node| *node != this);
+                        let owners = owners.map(|node| Owner { node, core: 0 }).collect();
+                        shards.away.push(Away { shard, owners, time: group.range() });
                     }
                 }
             }
         }
         shards
+    }
+
+    /// What was deleted while this node was away is shown to nobody. `false`: that takes too long.
+    async fn deletes_are_done(&self) -> bool {
+        let is_done = || self.cores.view().current().missed_delete(self.this()).is_none();
+        let runtime = self.cores.runtime();
+        let done = async {
+            while !is_done() {
+                runtime.sleep(DELETE_LOOKS).await;
+            }
+        };
+        is_done() || runtime.timeout(DELETES_MAX, done).await.is_some()
+    }
+
+    async fn until_deletes_are_done(&self) -> EngineResult<()> {
+        let late =
+            || Error::Invalid("rows deleted while this node was away are still being removed".to_owned());
+        self.deletes_are_done().await.then_some(()).ok_or_else(late)
     }
 
     /// One reply per core of this node; a single one where the answer is kept.
@@ -203,12 +247,23 @@ impl FanOut {
         shards: Shards,
         request: &CatalogRequest,
     ) -> EngineResult<Vec<CatalogReply>> {
-        let away = self.peers.catalog(shards.away, request, &self.kept);
+        let care = self.care();
+        let away = self.peers.catalog(shards.away, request, &self.kept, &self.trust, &care);
         // The questions are on their way before the own cores begin.
         let (away, here) = zip(away, self.catalog_here(shards.here, request)).await;
         let mut replies = here?;
         replies.extend(away?);
         Ok(replies)
+    }
+
+    /// Whether others were asked for what this node has itself, and did not answer.
+    fn may_do_itself(&self, error: &Error) -> bool {
+        let is_answer = matches!(error, Error::Budget { .. } | Error::Limit { .. });
+        !is_answer && self.cores.lag().is_behind(self.this())
+    }
+
+    fn care(&self) -> Care {
+        Care { lag: self.cores.lag(), may_lack_rows: Rc::clone(&self.may_lack_rows) }
     }
 
     async fn scan_everywhere(
@@ -218,7 +273,8 @@ impl FanOut {
         request: &ScanRequest,
     ) -> EngineResult<Vec<ScanStream>> {
         let is_long = self.cores.runtime().is_long_query();
-        let mut away = pin!(self.peers.scan(away, request, is_long));
+        let care = self.care();
+        let mut away = pin!(self.peers.scan(away, request, is_long, &care));
         // As above.
         let early = poll_once(away.as_mut()).await;
         let mut streams = self.cores.scan(here, false).await?;
@@ -245,6 +301,14 @@ fn policy<'a>(data: &'a Arc<Data>, database: &str, name: &str) -> Result<&'a Arc
 
 impl DataSource for FanOut {
     type Stream = ScanStream;
+
+    fn trust(&self) {
+        self.trust.give();
+    }
+
+    async fn is_confirmed(&self) -> bool {
+        self.trust.is_confirmed().await
+    }
 
     fn place(&self, database: &str, retention_policy: &str) -> Result<Place> {
         let data = self.cores.view().current();
@@ -274,26 +338,41 @@ impl DataSource for FanOut {
     }
 
     fn shard_count(&self, place: &Place, time: TimeRange) -> u64 {
-        let Shards { here, away } = self.shards(place, time);
+        let Shards { here, away } = self.shards(place, time, false);
         here.values().map(|shards| shards.len() as u64).sum::<u64>() + away.len() as u64
     }
 
     async fn catalog(&self, place: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>> {
-        let shards = self.shards(place, request.time);
-        Ok(match shards.away.is_empty() {
-            true => self.catalog_here(shards.here, request).await?,
-            false => Box::pin(self.catalog_everywhere(shards, request)).await?,
+        self.until_deletes_are_done().await?;
+        let ask = async |is_last_resort| {
+            let shards = self.shards(place, request.time, is_last_resort);
+            match shards.away.is_empty() {
+                true => self.catalog_here(shards.here, request).await,
+                false => Box::pin(self.catalog_everywhere(shards, request)).await,
+            }
+        };
+        Ok(match ask(false).await {
+            Err(error) if self.may_do_itself(&error) => ask(true).await?,
+            answer => answer?,
         })
     }
 
     async fn scan(&self, place: &Place, request: &ScanRequest) -> Result<Vec<ScanStream>> {
-        let Shards { mut here, away } = self.shards(place, request.time);
-        self.leave_out(&mut here, &request.measurement, request.series.as_ref());
-        let here = here.into_iter().map(|(core, shards)| (core, ScanRequest { shards, ..request.clone() }));
-        let here = here.collect();
-        Ok(match away.is_empty() {
-            true => self.cores.scan(here, true).await?,
-            false => Box::pin(self.scan_everywhere(here, away, request)).await?,
+        self.until_deletes_are_done().await?;
+        let ask = async |is_last_resort| {
+            let Shards { mut here, away } = self.shards(place, request.time, is_last_resort);
+            self.leave_out(&mut here, &request.measurement, request.series.as_ref());
+            let here =
+                here.into_iter().map(|(core, shards)| (core, ScanRequest { shards, ..request.clone() }));
+            let here = here.collect();
+            match away.is_empty() {
+                true => self.cores.scan(here, true).await,
+                false => Box::pin(self.scan_everywhere(here, away, request)).await,
+            }
+        };
+        Ok(match ask(false).await {
+            Err(error) if self.may_do_itself(&error) => ask(true).await?,
+            answer => answer?,
         })
     }
 }

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use tidemark_engine::model::coded::bytes_of;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
 
@@ -18,6 +19,9 @@ const BYTES_MAX: usize = 4 << 20;
 /// Bytes of one answer, about.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 const TAG_CORES_BYTES_MAX: usize = 1 << 20;
+
+/// Bytes of a question with a condition: there may be many of them.
+const CONDITION_BYTES_MAX: usize = 1 << 10;
 
 /// Bytes a name takes in an answer beyond its text.
 const NAME_BYTES: usize = 32;
@@ -32,11 +36,13 @@ pub struct Question {
     pub what: What,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum What {
     Schema,
     /// At most so many of a core.
     Series(u64),
+    /// Of those only the ones that fulfil a condition, given by its bytes.
+    SeriesWith(u64, Vec<u8>),
     TagCores,
 }
 
@@ -73,8 +79,23 @@ impl Question {
         Some(Self { node, measurement: measurement.clone(), shards: shards.collect(), what })
     }
 
+    /// The same of another node. What it answers about a few series is kept, too: asking it again takes longer than looking.
+    pub fn of_other(
+        request: &CatalogRequest,
+        node: NodeId,
+        shards: impl Iterator<Item = ShardId>,
+    ) -> Option<Self> {
+        let (Some(condition), CatalogKind::Series) = (&request.series, &request.what) else {
+            return Self::of(request, node, shards);
+        };
+        let what = What::SeriesWith(request.limit, bytes_of(condition));
+        let whole = Self::of(&CatalogRequest { series: None, ..request.clone() }, node, shards)?;
+        Some(Self { what, ..whole }).filter(|question| question.bytes() <= CONDITION_BYTES_MAX)
+    }
+
     fn bytes(&self) -> usize {
-        self.measurement.len() + 8 * self.shards.len() + 4 * NAME_BYTES
+        let condition = if let What::SeriesWith(_, condition) = &self.what { condition.len() } else { 0 };
+        self.measurement.len() + 8 * self.shards.len() + condition + 4 * NAME_BYTES
     }
 }
 
@@ -170,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_with_a_condition_on_tags_are_not_kept() {
+    fn answers_with_a_condition_on_tags_are_kept_of_other_nodes_alone() {
         let request = |series| CatalogRequest {
             shards: Vec::new(),
             measurements: Some(vec![b"m".to_vec()]),
@@ -184,6 +205,11 @@ mod tests {
         let is_a = TagFilter::Equal { name: b"t".to_vec(), value: b"a".to_vec() };
         let of_all = Question::of(&request(None), NodeId(1), shards());
         assert!(of_all.is_some_and(|found| found.what == What::Series(7)));
-        assert!(Question::of(&request(Some(is_a)), NodeId(1), shards()).is_none());
+        let (of_a, long) = (request(Some(is_a)), "x".repeat(CONDITION_BYTES_MAX).into_bytes());
+        assert!(Question::of(&of_a, NodeId(1), shards()).is_none());
+        let of_other = Question::of_other(&of_a, NodeId(1), shards());
+        assert!(of_other.is_some_and(|found| matches!(found.what, What::SeriesWith(7, _))));
+        let is_long = TagFilter::Equal { name: b"t".to_vec(), value: long };
+        assert!(Question::of_other(&request(Some(is_long)), NodeId(1), shards()).is_none());
     }
 }

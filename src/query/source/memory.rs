@@ -172,7 +172,8 @@ impl DataSource for MemorySource {
                 CatalogReply::Measurements(schemas.into_iter().map(|schema| schema.measurement).collect())
             }
             CatalogKind::Schema => CatalogReply::Schema(schemas),
-            CatalogKind::Series => {
+            // More than the first ones do no harm.
+            CatalogKind::Series | CatalogKind::FirstSeries { .. } => {
                 let named = |key: &[u8]| {
                     let wanted = request.measurements.as_ref();
                     wanted.is_none_or(|names| names.iter().any(|name| *name == *series_key::measurement(key)))

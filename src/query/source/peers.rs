@@ -3,12 +3,19 @@
 //! Each shard is asked of one owner: of those that answer, the fastest. A node gets one question with all shards that are asked
 //! of it. Where it does not answer, the next owners are asked; once the first rows are here, what is missing fails the
 //! statement. So does a shard that no owner answers for: nobody gets a part of the data for the whole.
+//!
+//! An owner that was away is asked last, and says so itself where the asker does not know. If there is no better one it answers with what it
+//! has, and the statement with a warning.
+//!
+//! What a node last said of a measurement is mostly still so. A statement may go on with that while the node is asked ([`Trust`]):
+//! the question travels with that for the rows.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tidemark_engine::model::coded::{Malformed, bytes_of, whole};
@@ -21,8 +28,9 @@ use super::kept::{Answer, Kept, Question};
 use super::pieces::{CatalogAnswer, CatalogQuestion, Piece, ScanQuestion, WORKING_EVERY};
 use super::tag_cores::TagCores;
 use crate::cluster::{Call, CallError, NodeState, Nodes, Pieces};
-use crate::cores::{PulledScan, ScanStream};
+use crate::cores::{Lag, PulledScan, ScanStream};
 use crate::influxql::display::rfc3339;
+use crate::runtime::LocalFuture;
 
 /// Who does not even say that it works is not waited for any longer.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -53,11 +61,49 @@ pub struct Owner {
 /// The nodes that did not answer a question, and why.
 type Lost = BTreeMap<NodeId, String>;
 
+/// How far nodes are, and whether a statement had to ask one that lacks something.
+pub struct Care {
+    pub lag: Rc<Lag>,
+    pub may_lack_rows: Rc<Cell<bool>>,
+}
+
+/// What a statement takes for true until nodes have answered.
+#[derive(Default)]
+pub struct Trust {
+    is_given: Cell<bool>,
+    /// Whether it is so.
+    open: RefCell<Vec<LocalFuture<bool>>>,
+}
+
+impl Trust {
+    pub fn give(&self) {
+        self.is_given.set(true);
+    }
+
+    /// Whether all that was taken for true is; from now on nothing is.
+    pub async fn is_confirmed(&self) -> bool {
+        self.is_given.set(false);
+        let open = self.open.take();
+        open.is_empty() || together(open).await.into_iter().all(|is_so| is_so)
+    }
+
+    /// Takes something for true. The question whether it is leaves at once, if it can.
+    fn take(&self, mut is_so: LocalFuture<bool>) {
+        let is_so = match is_so.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(is_so) => Box::pin(std::future::ready(is_so)),
+            Poll::Pending => is_so,
+        };
+        self.open.borrow_mut().push(is_so);
+    }
+}
+
 /// Why there is no answer.
 #[derive(Debug)]
 pub enum Unanswered {
     /// The node did not give one; another owner may.
     Lost(String),
+    /// It was away, and has not caught up.
+    Behind,
     /// No other owner would either.
     Failed(Error),
 }
@@ -97,6 +143,10 @@ impl Peers {
         self.0.get()
     }
 
+    pub fn is_there(&self, node: NodeId) -> bool {
+        self.state(node) != NodeState::Silent
+    }
+
     fn state(&self, node: NodeId) -> NodeState {
         self.nodes().map_or(NodeState::Silent, |nodes| nodes.state(node))
     }
@@ -114,10 +164,11 @@ impl Peers {
         shards: Vec<Away>,
         request: &ScanRequest,
         is_long: bool,
+        care: &Care,
     ) -> Result<Vec<ScanStream>> {
         let request = Rc::new(ScanRequest { shards: Vec::new(), ..request.clone() });
-        let ask = |node, shards| self.scan_of(node, shards, Rc::clone(&request), is_long);
-        Ok(self.ask_owners(shards, ask).await?.into_iter().flatten().collect())
+        let ask = |node, shards, lack_max| self.scan_of(node, shards, Rc::clone(&request), is_long, lack_max);
+        Ok(self.ask_owners(shards, care, ask).await?.into_iter().flatten().collect())
     }
 
     /// What exists in shards of other nodes. What they said before is said again where nothing has changed there.
@@ -125,10 +176,12 @@ impl Peers {
         &self,
         shards: Vec<Away>,
         request: &CatalogRequest,
-        kept: &RefCell<Kept>,
+        kept: &Rc<RefCell<Kept>>,
+        trust: &Trust,
+        care: &Care,
     ) -> Result<Vec<CatalogReply>> {
-        let ask = |node, shards| self.catalog_of(node, shards, request, kept);
-        Ok(self.ask_owners(shards, ask).await?.into_iter().flatten().collect())
+        let ask = |node, shards, lack_max| self.catalog_of(node, shards, request, lack_max, kept, trust);
+        Ok(self.ask_owners(shards, care, ask).await?.into_iter().flatten().collect())
     }
 
     /// Has a node do something that is answered by "done".
@@ -141,19 +194,34 @@ impl Peers {
     async fn ask_owners<T, F>(
         &self,
         mut shards: Vec<Away>,
-        ask: impl Fn(NodeId, Vec<Away>) -> F,
+        care: &Care,
+        ask: impl Fn(NodeId, Vec<Away>, u64) -> F,
     ) -> Result<Vec<T>>
     where
         F: Future<Output = Result<T, Unanswered>>,
     {
         let (mut answers, mut lost) = (Vec::new(), Lost::new());
+        // What they are believed to lack; they know better.
+        let mut lacks: Lacks = care.lag.behind.iter().map(|node| (*node, care.lag.lack_of(*node))).collect();
         while !shards.is_empty() {
-            let by_node = self.by_owner(std::mem::take(&mut shards), &lost)?;
-            let asked = by_node.iter().map(|(node, shards)| ask(*node, shards.clone())).collect();
-            for (answer, (node, asked)) in together(asked).await.into_iter().zip(by_node) {
+            let by_node = self.by_owner(std::mem::take(&mut shards), &lost, &lacks)?;
+            let asked =
+                by_node.iter().map(|(node, shards)| ask(*node, shards.clone(), lack_of(&lacks, *node)));
+            for (answer, (node, asked)) in together(asked.collect()).await.into_iter().zip(by_node) {
                 match answer {
-                    Ok(answer) => answers.push(answer),
+                    Ok(answer) => {
+                        care.may_lack_rows.set(care.may_lack_rows.get() || lack_of(&lacks, node) > 0);
+                        answers.push(answer);
+                    }
                     Err(Unanswered::Failed(error)) => return Err(error),
+                    Err(Unanswered::Behind) if lack_of(&lacks, node) < LACK_MAX => {
+                        lacks.insert(node, lack_of(&lacks, node) + 1);
+                        shards.extend(asked);
+                    }
+                    Err(Unanswered::Behind) => {
+                        lost.insert(node, "it has not caught up".to_owned());
+                        shards.extend(asked);
+                    }
                     Err(Unanswered::Lost(reason)) => {
                         lost.insert(node, reason);
                         shards.extend(asked);
@@ -164,10 +232,10 @@ impl Peers {
         Ok(answers)
     }
 
-    fn by_owner(&self, shards: Vec<Away>, lost: &Lost) -> Result<BTreeMap<NodeId, Vec<Away>>> {
+    fn by_owner(&self, shards: Vec<Away>, lost: &Lost, lacks: &Lacks) -> Result<BTreeMap<NodeId, Vec<Away>>> {
         let (mut by_node, mut without) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for shard in shards {
-            match choose(&shard, lost, |node| self.state(node)) {
+            match choose(&shard, lost, lacks, |node| self.state(node)) {
                 Some(node) => by_node.entry(node).or_default().push(shard),
                 None => without.push(shard),
             }
@@ -181,6 +249,7 @@ impl Peers {
         shards: Vec<Away>,
         request: Rc<ScanRequest>,
         is_long: bool,
+        lack_max: u64,
     ) -> Result<Vec<ScanStream>, Unanswered> {
         let time = span(&shards);
         // Of a few series the node itself knows best which of its cores have them.
@@ -194,8 +263,8 @@ impl Peers {
         let mut streams = Vec::new();
         for _ in 0..ROUNDS_MAX {
             let asked = lists.drain(..).map(|shards| {
-                let question =
-                    ScanQuestion { is_long, request: ScanRequest { shards, ..(*request).clone() } };
+                let asked = ScanRequest { shards, ..(*request).clone() };
+                let question = ScanQuestion { is_long, lack_max, request: asked };
                 self.begin_scan(node, time, question, Rc::clone(&request))
             });
             for begun in together(asked.collect()).await {
@@ -243,40 +312,72 @@ impl Peers {
         node: NodeId,
         shards: Vec<Away>,
         request: &CatalogRequest,
-        kept: &RefCell<Kept>,
+        lack_max: u64,
+        kept: &Rc<RefCell<Kept>>,
+        trust: &Trust,
     ) -> Result<Vec<CatalogReply>, Unanswered> {
         let shards: Vec<ShardRef> = shards.iter().map(|away| away.shard).collect();
-        let question = Question::of(request, node, shards.iter().map(|shard| shard.shard));
-        let known = question.as_ref().and_then(|question| kept.borrow().last(question));
-        let known_changes = known.as_ref().map(|(changes, _)| *changes);
+        let question = Question::of_other(request, node, shards.iter().map(|shard| shard.shard));
+        let last = question.as_ref().and_then(|question| kept.borrow().last(question));
+        let (changes, known) = match last {
+            Some((changes, Answer::Catalog(reply))) => (Some(changes), Some(reply)),
+            _ => (None, None),
+        };
         let request = CatalogRequest { shards, ..request.clone() };
-        let bytes_max = request.budget_bytes;
-        let question_bytes = bytes_of(&CatalogQuestion { known: known_changes, request });
-        let mut pieces = self.stream(node, Call::Catalog, question_bytes).await?;
-        let answer: CatalogAnswer = whole(&all_parts(&mut *pieces, bytes_max).await?)?;
-        match (answer.replies, known) {
-            (Some(replies), _) => {
-                if let (Some(question), [reply]) = (question, &replies[..]) {
-                    kept.borrow_mut().keep(question, answer.changes, Answer::Catalog(reply.clone()));
-                }
-                Ok(replies)
-            }
-            (None, Some((_, Answer::Catalog(reply)))) => Ok(vec![reply]),
-            (None, _) => Err(Unanswered::Lost("it answered what was not asked".to_owned())),
+        let asked = CatalogQuestion { known: changes, lack_max, request };
+        let news = self.clone().catalog_news(node, asked, question, Rc::clone(kept));
+        let Some(known) = known else {
+            return news.await?.ok_or_else(|| Unanswered::Lost("it answered what was not asked".to_owned()));
+        };
+        if trust.is_given.get() {
+            let taken = known.clone();
+            trust.take(Box::pin(async move {
+                news.await.is_ok_and(|news| news.is_none_or(|replies| replies == [taken]))
+            }));
+            return Ok(vec![known]);
         }
+        Ok(news.await?.unwrap_or_else(|| vec![known]))
+    }
+
+    /// `None`: nothing has changed since the answer that is known.
+    async fn catalog_news(
+        self,
+        node: NodeId,
+        asked: CatalogQuestion,
+        question: Option<Question>,
+        kept: Rc<RefCell<Kept>>,
+    ) -> Result<Option<Vec<CatalogReply>>, Unanswered> {
+        let bytes_max = asked.request.budget_bytes;
+        let mut pieces = self.stream(node, Call::Catalog, bytes_of(&asked)).await?;
+        let answer: CatalogAnswer = whole(&all_parts(&mut *pieces, bytes_max).await?)?;
+        if let (Some(question), Some([reply])) = (question, answer.replies.as_deref()) {
+            kept.borrow_mut().keep(question, answer.changes, Answer::Catalog(reply.clone()));
+        }
+        Ok(answer.replies)
     }
 }
 
-/// The owner to be asked for a shard. Shards are spread among equally fast ones; those that are silent come last.
-fn choose(shard: &Away, lost: &Lost, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
+/// By node, how much it lacks ([`Lag::lack_of`]), if anything.
+type Lacks = BTreeMap<NodeId, u64>;
+
+/// Of a node that was away.
+const LACK_MAX: u64 = 2;
+
+fn lack_of(lacks: &Lacks, node: NodeId) -> u64 {
+    lacks.get(&node).copied().unwrap_or_default()
+}
+
+/// The owner to be asked for a shard. Shards are spread among equally fast ones; those that lack something or are silent come last.
+fn choose(shard: &Away, lost: &Lost, lacks: &Lacks, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
     let count = shard.owners.len() as u64;
     let owners = shard.owners.iter().zip(shard.shard.shard.0 % count.max(1)..);
     let left = owners.filter(|(owner, _)| !lost.contains_key(&owner.node));
     let first = left.min_by_key(|(owner, turn)| {
         let speed = match state(owner.node) {
-            NodeState::Up { reply_ns } => (0, reply_ns.max(1).ilog2()),
+            NodeState::Silent => (3, 0),
+            _ if lack_of(lacks, owner.node) > 0 => (2, lack_of(lacks, owner.node) as u32),
             NodeState::Late => (1, 0),
-            NodeState::Silent => (2, 0),
+            NodeState::Up { reply_ns } => (0, reply_ns.max(1).ilog2()),
         };
         (speed, turn % count)
     });
@@ -313,6 +414,7 @@ async fn next_piece(pieces: &mut dyn Pieces) -> Result<Piece, Unanswered> {
         match whole(&bytes)? {
             Piece::Working => {}
             Piece::Failed(error) => return Err(error.into()),
+            Piece::Behind => return Err(Unanswered::Behind),
             piece => return Ok(piece),
         }
     }
@@ -384,6 +486,9 @@ impl PeerScan {
             taken.map_err(|error| match error {
                 Unanswered::Failed(error) => error,
                 // What it gave has been made use of: nobody else can go on from there.
+                Unanswered::Behind => {
+                    missing(self.time, &format!("node {}: it has not caught up", self.node))
+                }
                 Unanswered::Lost(reason) => missing(self.time, &format!("node {}: {reason}", self.node)),
             })?;
         }
@@ -397,5 +502,29 @@ impl PulledScan for PeerScan {
 
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>> {
         Box::pin(self.next_chunk())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_engine::model::{ShardGroupId, ShardId};
+
+    #[test]
+    fn of_owners_that_lack_something_the_one_that_was_away_is_asked_last() {
+        let both = [1, 2].map(NodeId);
+        for (returning, expected) in [(1, 2), (2, 1)] {
+            for shard in [1, 2].map(ShardId) {
+                let away = Away {
+                    shard: ShardRef { shard, group: ShardGroupId(1) },
+                    owners: both.map(|node| Owner { node, core: 0 }).to_vec(),
+                    time: TimeRange::ALL,
+                };
+                let state = |_| NodeState::Up { reply_ns: 1 };
+                let lacks = both.map(|node| (node, 1 + u64::from(node == NodeId(returning)))).into();
+                let chosen = choose(&away, &Lost::new(), &lacks, state);
+                assert_eq!(chosen, Some(NodeId(expected)));
+            }
+        }
     }
 }

@@ -21,6 +21,8 @@ pub const PART_BYTES: usize = 256 << 10;
 pub struct ScanQuestion {
     /// Whether the query has worked for long already.
     pub is_long: bool,
+    /// How much the node may lack ([`Lag::lack_of`](crate::cores::Lag::lack_of)) and still answer: others were asked first.
+    pub lack_max: u64,
     pub request: ScanRequest,
 }
 
@@ -29,6 +31,8 @@ pub struct ScanQuestion {
 pub struct CatalogQuestion {
     /// The number of changes that a former answer to the same question came with.
     pub known: Option<u64>,
+    /// As of a scan.
+    pub lack_max: u64,
     pub request: CatalogRequest,
 }
 
@@ -41,8 +45,8 @@ pub struct CatalogAnswer {
     pub replies: Option<Vec<CatalogReply>>,
 }
 
-coded_struct!(ScanQuestion { is_long, request });
-coded_struct!(CatalogQuestion { known, request });
+coded_struct!(ScanQuestion { is_long, lack_max, request });
+coded_struct!(CatalogQuestion { known, lack_max, request });
 coded_struct!(CatalogAnswer { changes, replies });
 
 /// A piece of an answer.
@@ -65,6 +69,8 @@ pub enum Piece {
         is_last: bool,
     },
     Failed(Error),
+    /// The node was away and lacks rows: others are to be asked first.
+    Behind,
 }
 
 impl Coded for Piece {
@@ -90,6 +96,7 @@ impl Coded for Piece {
                 out.push(4);
                 error.put(out);
             }
+            Self::Behind => out.push(5),
         }
     }
 
@@ -106,6 +113,7 @@ impl Coded for Piece {
                 Self::Part { bytes: Coded::take(bytes)?, is_last }
             }
             4 => Self::Failed(Coded::take(bytes)?),
+            5 => Self::Behind,
             _ => return Err(Malformed("piece of an answer")),
         })
     }
@@ -147,6 +155,7 @@ mod tests {
             Piece::Apart(vec![vec![shard], Vec::new()]),
             Piece::Part { bytes: vec![1, 2], is_last: false },
             Piece::Failed(Error::Closed),
+            Piece::Behind,
         ] {
             assert_eq!(whole(&bytes_of(&piece)), Ok(piece));
         }
@@ -154,6 +163,6 @@ mod tests {
         for answer in [CatalogAnswer { changes: 5, replies }, CatalogAnswer { changes: 5, replies: None }] {
             assert_eq!(whole(&bytes_of(&answer)), Ok(answer));
         }
-        assert!(whole::<Piece>(&[5]).is_err());
+        assert!(whole::<Piece>(&[6]).is_err());
     }
 }

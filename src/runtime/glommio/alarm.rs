@@ -50,10 +50,14 @@ mod tests {
     #[test]
     fn an_executor_looks_for_tasks_when_an_alarm_rings_though_it_wakes_none() {
         LocalExecutor::default().run(async {
-            let undisturbed = looks_while_asleep().await;
-            let alarm = Alarm::new(3);
-            alarm.set(Duration::from_millis(2));
-            let woken = looks_while_asleep().await;
+            // Whatever else wakes the thread now and then is counted, too: the least says most.
+            let (mut woken, mut undisturbed) = (u64::MAX, u64::MAX);
+            for _ in 0..3 {
+                undisturbed = undisturbed.min(looks_while_asleep().await);
+                let alarm = Alarm::new(3);
+                alarm.set(Duration::from_millis(2));
+                woken = woken.min(looks_while_asleep().await);
+            }
             assert!(woken > undisturbed, "{woken} looks, and {undisturbed} without an alarm");
         });
     }

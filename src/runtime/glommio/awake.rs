@@ -57,6 +57,13 @@ mod tests {
     use super::super::beats::Beats;
     use super::*;
 
+    /// Waits until the core may sleep again.
+    async fn rests(awake: &Awake) {
+        while awake.is_ticking.get() {
+            glommio::timer::sleep(AWAKE).await;
+        }
+    }
+
     #[test]
     fn a_core_stays_awake_for_a_while_and_only_while_there_is_no_other_work() {
         LocalExecutor::default().run(async {
@@ -66,13 +73,15 @@ mod tests {
             awake.stay();
             awake.stay();
             assert!(awake.is_ticking.get());
-            glommio::timer::sleep(AWAKE * 20).await;
-            assert!(!awake.is_ticking.get(), "it may sleep again");
+            rests(&awake).await;
             awake.stay();
             assert!(awake.is_ticking.get());
             others.note();
-            glommio::timer::sleep(TICK * 2).await;
-            assert!(!awake.is_ticking.get(), "it had time left, but there is other work");
+            awake.until.set(Instant::now() + Duration::from_secs(3_600));
+            // It has time left, but there is other work.
+            rests(&awake).await;
+            // On a busy machine a timer may have forgotten it by now.
+            others.note();
             awake.stay();
             assert!(!awake.is_ticking.get());
         });

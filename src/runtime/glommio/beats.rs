@@ -118,7 +118,8 @@ mod tests {
             for wait in waits {
                 wait.await;
             }
-            assert!(begun.elapsed() < BEAT, "they were woken");
+            // By themselves they would wait for almost all of it.
+            assert!(begun.elapsed() < ASLEEP * 3 / 4, "they were woken");
             assert!(beats.waiting.borrow().is_empty());
             assert_eq!((beats.every(), beats.idle.get()), (BEAT, 0));
         });

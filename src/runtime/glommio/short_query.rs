@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use glommio::TaskQueueHandle;
 
 use super::spawn_into;
-use super::ticker::{Ticker, ticked};
+use super::ticker::{Ticked, Ticker, ticked};
 use crate::runtime::LocalFuture;
 
 /// A query that has worked this long on a core stands behind those that have not. What is left of it then takes seven
@@ -26,7 +26,7 @@ pub struct ShortQuery {
     task: Option<LocalFuture<()>>,
     worked: Duration,
     watch: Option<(Arc<WakeWatch>, Waker)>,
-    ticker: Rc<Ticker>,
+    ticker: Ticked,
     long: TaskQueueHandle,
     /// Set by the task.
     is_long_said: Rc<Cell<bool>>,
@@ -39,6 +39,7 @@ impl ShortQuery {
         long: TaskQueueHandle,
         is_long_said: Rc<Cell<bool>>,
     ) -> Self {
+        let ticker = Ticked::new(ticker);
         Self { task: Some(task), worked: Duration::ZERO, watch: None, ticker, long, is_long_said }
     }
 

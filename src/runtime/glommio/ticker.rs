@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
+use std::ops::Deref;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,8 @@ pub struct Ticker {
     /// How long it rings without work.
     idle_max: Duration,
     idle: Cell<Duration>,
+    /// Tasks that have it ring.
+    tasks: Cell<usize>,
     /// Whether it rings at its pace.
     pub is_quick: Cell<bool>,
     /// While this one rings at its pace, so does it.
@@ -92,7 +95,7 @@ impl Ticker {
         idle_max: Duration,
         pause: u32,
     ) -> Self {
-        let (idle, is_quick, starts, is_guarded, next) = Default::default();
+        let (idle, tasks, is_quick, starts, is_guarded, next) = Default::default();
         let courtesy = Courtesy { pause, next };
         let (beside, beats, always_offers) = (None, Rc::clone(beats), false);
         Self {
@@ -100,6 +103,7 @@ impl Ticker {
             every,
             idle_max,
             idle,
+            tasks,
             is_quick,
             beside,
             starts,
@@ -129,6 +133,13 @@ impl Ticker {
                 glommio::timer::sleep(pause).await;
             }
         });
+    }
+
+    /// The running task has nothing more to do: if it is the last one there is nothing to be woken for.
+    pub fn rest(&self) {
+        if self.tasks.get() <= 1 {
+            self.idle.set(self.idle_max);
+        }
     }
 
     /// Until it rings next, if it does.
@@ -163,8 +174,33 @@ impl Ticker {
     }
 }
 
+/// A task that has a ticker ring.
+pub struct Ticked(Rc<Ticker>);
+
+impl Ticked {
+    pub fn new(ticker: Rc<Ticker>) -> Self {
+        ticker.tasks.set(ticker.tasks.get() + 1);
+        Self(ticker)
+    }
+}
+
+impl Drop for Ticked {
+    fn drop(&mut self) {
+        self.0.tasks.set(self.0.tasks.get() - 1);
+    }
+}
+
+impl Deref for Ticked {
+    type Target = Rc<Ticker>;
+
+    fn deref(&self) -> &Rc<Ticker> {
+        &self.0
+    }
+}
+
 /// The task, with a timer that rings while it works.
 pub fn ticked(mut task: LocalFuture<()>, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
+    let ticker = Ticked::new(ticker);
     poll_fn(move |cx| {
         ticker.note();
         let polled = task.as_mut().poll(cx);
@@ -176,6 +212,18 @@ pub fn ticked(mut task: LocalFuture<()>, ticker: Rc<Ticker>) -> impl Future<Outp
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_timer_ends_when_the_last_task_has_nothing_more_to_do() {
+        let ticker = Ticker::of_others(TaskQueueHandle::default(), &Beats::new());
+        let tasks = [(); 2].map(|()| Ticked::new(Rc::clone(&ticker)));
+        let [first, _second] = tasks;
+        ticker.rest();
+        assert_eq!(ticker.pause(), Some(TICK));
+        drop(first);
+        ticker.rest();
+        assert_eq!(ticker.pause(), None);
+    }
 
     #[test]
     fn without_work_a_timer_rings_ever_less_often_unless_other_work_goes_on_beside() {

@@ -143,7 +143,7 @@ impl Town {
         };
         let join = join.iter().map(|address| (*address).to_owned()).collect();
         let (follows, known) = (Rc::clone(&nodes), Rc::clone(&calls));
-        let neighbours = Neighbours { nodes, join, calls };
+        let neighbours = Neighbours { nodes, join, calls, dropped: Rc::new(|why| panic!("{why}")) };
         let begun =
             begin(&self.runtime, folders.meta.clone(), &folders.data, &about, Some(neighbours)).await?;
         // What the services above the cores do when the catalogue changes.

@@ -13,7 +13,7 @@ use crate::cluster::writes::batches_of;
 use crate::cluster::{CallError, Pieces};
 use crate::line_protocol::Precision;
 use crate::meta::{
-    Command, DatabaseInfo, NodeInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
+    Command, DatabaseInfo, NodeInfo, OwnerState, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
 };
 use crate::runtime::LocalFuture;
 use crate::runtime::sim::Simulation;
@@ -29,6 +29,8 @@ enum Is {
     Silent,
     /// Gone for a second.
     Quiet,
+    /// Nobody listens there any more.
+    Ended,
     /// Takes calls and never answers.
     Frozen,
     Full,
@@ -45,6 +47,7 @@ struct Cluster {
     hints_fail: std::cell::Cell<bool>,
     decided: RefCell<FieldTypes>,
     data: RefCell<Arc<Data>>,
+    under_way: UnderWay,
 }
 
 #[derive(Clone)]
@@ -83,9 +86,13 @@ impl Nodes for Node {
         }
     }
 
+    fn has_ended(&self, node: NodeId) -> bool {
+        self.0.is(node.0) == Is::Ended
+    }
+
     fn state(&self, node: NodeId) -> NodeState {
         match self.0.is(node.0) {
-            Is::Silent | Is::Quiet => NodeState::Silent,
+            Is::Silent | Is::Quiet | Is::Ended => NodeState::Silent,
             _ => NodeState::Up { reply_ns: 100_000 },
         }
     }
@@ -168,6 +175,14 @@ impl Hints for Node {
         Box::pin(async {})
     }
 
+    fn oldest(&self) -> Option<Vec<(NodeId, u64)>> {
+        Some(Vec::new())
+    }
+
+    fn gaps(&self) -> GapClocks {
+        GapClocks::default()
+    }
+
     fn statistics(&self) -> Vec<TaggedStats> {
         Vec::new()
     }
@@ -198,6 +213,10 @@ impl Backend for Node {
 }
 
 impl Local for Node {
+    fn under_way(&self) -> &UnderWay {
+        &self.0.under_way
+    }
+
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         Some(Rc::clone(&self.1))
     }
@@ -215,9 +234,10 @@ impl Local for Node {
 
     async fn register_fields(
         &self,
+        _: &dyn Nodes,
         _: ShardGroupId,
         asked: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, Error> {
+    ) -> Result<Vec<FieldDefinition>, String> {
         Ok(asked)
     }
 }
@@ -285,6 +305,7 @@ fn write_to(data: Arc<Data>, are: &[(u64, Is)], level: Consistency, lines: &'sta
         hints_fail: Default::default(),
         decided: RefCell::default(),
         data: RefCell::new(data),
+        under_way: UnderWay::default(),
     });
     simulation.block_on(async move {
         let node = Node(Rc::clone(&cluster), Rc::default());
@@ -385,10 +406,15 @@ fn an_owner_without_room_gets_it_later_be_it_this_node() {
 
 #[test]
 fn owners_that_join_or_leave_get_the_write_and_count_for_no_level() {
-    let owners = [(1, OwnerState::Serving), (2, OwnerState::Joining), (3, OwnerState::Leaving)];
-    let seen = write_to(catalogue(&owners, 1), &[(2, Is::Silent)], Consistency::All, "m v=1 1");
-    assert_eq!(seen.result, Ok(Written { points: 1 }));
-    assert_eq!((seen.cluster.holders(), seen.cluster.hinted.borrow().clone()), (vec![1, 3], vec![2]));
+    for state in [OwnerState::Joining, OwnerState::Leaving] {
+        let owners = catalogue(&[(1, OwnerState::Serving), (2, state)], 1);
+        let seen = write_to(owners, &[(2, Is::Silent)], Consistency::All, "m v=1 1");
+        assert_eq!(seen.result, Ok(Written { points: 1 }));
+        assert_eq!((seen.cluster.holders(), seen.cluster.hinted.borrow().clone()), (vec![1], vec![2]));
+    }
+    // Until its successor has everything, one that leaves is as good as any.
+    let owners = catalogue(&[(2, OwnerState::Leaving), (3, OwnerState::Joining)], 1);
+    assert!(write_to(owners, &[(2, Is::Silent)], Consistency::One, "m v=1 1").result.is_err());
 }
 
 #[test]
@@ -409,10 +435,14 @@ fn new_fields_wait_for_whoever_decides_their_types_and_then_somebody_else_does()
     let seen = write_to(serving(&[1, 3]), &[(2, Is::Quiet)], Consistency::One, "m v=1 1");
     let told = "node 2 decides the types of new fields: it does not answer";
     assert_eq!((seen.status, seen.result), (503, Err(told.to_owned())));
+    assert!(seen.took >= TIMEOUT, "it may be back in a moment");
     assert!(seen.cluster.stored.borrow().is_empty() && seen.cluster.hinted.borrow().is_empty());
 
-    let seen = write_to(serving(&[1, 3]), &[(2, Is::Silent)], Consistency::One, "m v=1 1");
-    assert_eq!(seen.result, Ok(Written { points: 1 }));
-    let registrar = seen.cluster.data.borrow().live_group(ShardGroupId(1)).map(|group| group.registrar);
-    assert_eq!((registrar, seen.cluster.holders()), (Some(NodeId(3)), vec![1, 3]));
+    for is in [Is::Silent, Is::Ended] {
+        let seen = write_to(serving(&[1, 3]), &[(2, is)], Consistency::One, "m v=1 1");
+        assert_eq!(seen.result, Ok(Written { points: 1 }));
+        assert!(seen.took < Duration::from_millis(10), "{:?}", seen.took);
+        let registrar = seen.cluster.data.borrow().live_group(ShardGroupId(1)).map(|group| group.registrar);
+        assert_eq!((registrar, seen.cluster.holders()), (Some(NodeId(3)), vec![1, 3]));
+    }
 }

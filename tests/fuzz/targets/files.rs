@@ -153,6 +153,7 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
         files: vec![file(3), file(8)],
         tombstones: vec![(predicate, vec![3, 8])],
         replayed: vec![(0, 17), (4, 1)],
+        settled: (5, 1),
     };
     vec![manifest.to_bytes()]
 }

@@ -2,7 +2,9 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use super::TRUE_WITHIN;
 
 #[derive(Debug, Clone)]
 pub struct Reply {
@@ -93,6 +95,19 @@ impl Client {
         let reply = self.try_query(database, statement);
         let reply = reply.unwrap_or_else(|| panic!("no answer to {statement} from {}", self.address));
         reply.body.trim_end().to_owned()
+    }
+
+    /// Asks again until the answer has a text.
+    pub fn query_until(&self, database: &str, statement: &str, text: &str) -> String {
+        let begun = Instant::now();
+        loop {
+            let answer = self.query(database, statement);
+            if answer.contains(text) {
+                return answer;
+            }
+            assert!(begun.elapsed() < TRUE_WITHIN, "{statement}: {answer}, not {text}");
+            std::thread::sleep(Duration::from_millis(20));
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use super::Client;
 use crate::oracle::{Book, Change, Content, Random, Shape, Stored};
@@ -16,38 +17,79 @@ pub struct Load {
     seed: u64,
     rounds: u64,
     book: Mutex<Book>,
+    /// Further parameters of writes.
+    parameters: &'static str,
+    with_deletes: bool,
 }
 
 impl Load {
     pub fn new(seed: u64) -> Self {
-        Self { seed, rounds: 0, book: Mutex::new(Book::new(SHAPE)) }
+        let book = Mutex::new(Book::new(SHAPE));
+        Self { seed, rounds: 0, book, parameters: "", with_deletes: true }
+    }
+
+    /// The same for nodes that may not reach each other: a delete is refused while one is away.
+    pub fn of_a_cluster(self) -> Self {
+        Self { parameters: "&consistency=quorum", with_deletes: false, ..self }
     }
 
     /// Writes, overwrites, deletes and asks until `interrupt` has returned; it may kill the server.
     pub fn run(&mut self, client: &Client, interrupt: impl FnOnce()) {
+        self.run_on(std::slice::from_ref(client), interrupt);
+    }
+
+    /// As [`run`](Self::run), each change through any of the nodes.
+    pub fn run_on(&mut self, nodes: &[Client], interrupt: impl FnOnce()) {
         self.rounds += 1;
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for writer in 0..WRITERS {
                 let random = Random::new(self.seed ^ self.rounds << 8 ^ writer);
                 let (load, stop) = (&*self, &stop);
-                scope.spawn(move || load.change_until(client, writer, random, stop));
+                scope.spawn(move || load.change_until(nodes, writer, random, stop));
             }
             let stopped = &stop;
-            scope.spawn(move || ask_until(client, stopped));
+            scope.spawn(move || ask_until(nodes, stopped));
+            // Also when it panics: the scope waits for all of them.
+            let _end = End(&stop);
             interrupt();
-            stop.store(true, Ordering::Relaxed);
         });
     }
 
-    fn change_until(&self, client: &Client, writer: u64, mut random: Random, stop: &AtomicBool) {
+    fn change_until(&self, nodes: &[Client], writer: u64, mut random: Random, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
-            let change = self.book.lock().expect("no writer panics").begin(writer, true, &mut random);
-            match send(client, change) {
+            let with_deletes = self.with_deletes;
+            let change = self.book.lock().expect("no writer panics").begin(writer, with_deletes, &mut random);
+            match self.send(&nodes[random.below(nodes.len() as u64) as usize], change) {
                 Some(true) => self.book.lock().expect("no writer panics").acknowledge(change),
                 Some(false) => {}
+                // The next one may be there.
+                None if nodes.len() > 1 => std::thread::sleep(Duration::from_millis(10)),
                 None => return,
             }
+        }
+    }
+
+    /// Sends one change; whether it was acknowledged, `None` when the server is gone.
+    fn send(&self, client: &Client, change: Change) -> Option<bool> {
+        let Change { writer, number, content } = change;
+        let reply = match content {
+            Content::Version(version) => {
+                let lines = SHAPE.lines(writer, number, version);
+                client.try_request(
+                    "POST",
+                    &format!("/write?db=db{}", self.parameters),
+                    &[],
+                    lines.as_bytes(),
+                )?
+            }
+            Content::Absent => client.try_query("db", &SHAPE.delete(writer, number))?,
+        };
+        match (reply.status, reply.body.contains("\"error\"")) {
+            (204, _) | (200, false) => Some(true),
+            // A disk that goes away refuses; whatever it says, it does not acknowledge.
+            (500.., _) | (200, true) => Some(false),
+            (status, _) => panic!("{status}: {}", reply.body),
         }
     }
 
@@ -57,41 +99,45 @@ impl Load {
         judged.unwrap_or_else(|wrong| panic!("{when}: {wrong}"));
     }
 
+    /// A copy of the server begins.
+    pub fn begin_copy(&self) {
+        self.book.lock().expect("no writer panics").begin_copy();
+    }
+
+    /// As [`check`](Self::check), of the copy that began last, once it is in another server.
+    pub fn check_copy(&self, client: &Client, when: &str) {
+        let copy = self.book.lock().expect("no writer panics").copy();
+        copy.judge(read_all(client)).unwrap_or_else(|wrong| panic!("{when}: {wrong}"));
+    }
+
     /// Batches whose content is certain.
     pub fn acknowledged(&self) -> usize {
         self.book.lock().expect("no writer panics").certain()
     }
 }
 
-/// Sends one change; whether it was acknowledged, `None` when the server is gone.
-fn send(client: &Client, change: Change) -> Option<bool> {
-    let Change { writer, number, content } = change;
-    let reply = match content {
-        Content::Version(version) => {
-            let lines = SHAPE.lines(writer, number, version);
-            client.try_request("POST", "/write?db=db", &[], lines.as_bytes())?
-        }
-        Content::Absent => client.try_query("db", &SHAPE.delete(writer, number))?,
-    };
-    match (reply.status, reply.body.contains("\"error\"")) {
-        (204, _) | (200, false) => Some(true),
-        // A disk that goes away refuses; whatever it says, it does not acknowledge.
-        (500.., _) | (200, true) => Some(false),
-        (status, _) => panic!("{status}: {}", reply.body),
+/// Says at its end that all is over.
+struct End<'a>(&'a AtomicBool);
+
+impl Drop for End<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn ask_until(client: &Client, stop: &AtomicBool) {
+fn ask_until(nodes: &[Client], stop: &AtomicBool) {
     let asked =
         ["SELECT mean(v), count(s) FROM m GROUP BY sid", "SHOW SERIES LIMIT 10", "SELECT last(f) FROM m"];
-    for statement in asked.iter().cycle() {
-        if stop.load(Ordering::Relaxed) || client.try_query("db", statement).is_none() {
+    for (statement, client) in asked.iter().cycle().zip(nodes.iter().cycle()) {
+        let is_gone = client.try_query("db", statement).is_none() && nodes.len() == 1;
+        if stop.load(Ordering::Relaxed) || is_gone {
             return;
         }
     }
 }
 
-fn read_all(client: &Client) -> Stored {
+/// All points there are.
+pub fn read_all(client: &Client) -> Stored {
     let text = client.query("db", "SELECT v, f, s FROM m GROUP BY sid");
     let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     assert!(json["results"][0]["error"].is_null(), "{text}");

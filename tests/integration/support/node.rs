@@ -1,13 +1,12 @@
 //! A real server on a folder and ports of its own.
 
 use std::fs::{File, Permissions};
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::Client;
+use super::{Client, free_port};
 
 /// Longest a start may take before a test gives up.
 const START_MAX: Duration = Duration::from_secs(60);
@@ -25,6 +24,7 @@ pub struct Node {
     binary: PathBuf,
     /// What else the process is started with.
     prepare: Box<dyn Fn(&mut Command) + Send + Sync>,
+    host: String,
     port: u16,
 }
 
@@ -43,10 +43,20 @@ impl Node {
 
     /// Starts a node of a cluster: a new one, or that of a member. It has one core, as many of them share the machine.
     pub fn start_member(member: &str) -> Self {
-        let mut node = Self::stopped("[engine]\ncores = 1");
-        let member = member.to_owned();
-        node.bind_address = format!("127.0.0.1:{}", free_port());
-        node.prepare = Box::new(move |command| _ = command.env("TIDEMARK_JOIN", &member));
+        Self::start_member_at("127.0.0.1", free_port(), member, "[engine]\ncores = 1", |_| {})
+    }
+
+    /// The same at another address, with the port for other nodes, and prepared as in [`start_prepared`](Self::start_prepared).
+    pub fn start_member_at(
+        host: &str,
+        node_port: u16,
+        member: &str,
+        configuration: &str,
+        prepare: impl Fn(&mut Command) + Send + Sync + 'static,
+    ) -> Self {
+        let (mut node, member) = (Self::stopped(configuration), member.to_owned());
+        (node.host, node.bind_address) = (host.to_owned(), format!("{host}:{node_port}"));
+        node.prepare = Box::new(move |command| prepare(command.env("TIDEMARK_JOIN", &member)));
         node.start_again();
         node
     }
@@ -92,8 +102,8 @@ impl Node {
         // Figures are taken of a release build, named by the environment.
         let named = std::env::var_os("TIDEMARK_BINARY").map(PathBuf::from);
         let binary = named.unwrap_or_else(|| env!("CARGO_BIN_EXE_tidemarkd").into());
-        let port = free_port();
-        Self { child: None, folder, data, configuration, bind_address, binary, prepare, port }
+        let (host, port) = ("127.0.0.1".to_owned(), free_port());
+        Self { child: None, folder, data, configuration, bind_address, binary, prepare, host, port }
     }
 
     /// What a node says that does not start.
@@ -132,7 +142,7 @@ impl Node {
     }
 
     pub fn client(&self) -> Client {
-        Client { address: format!("127.0.0.1:{}", self.port) }
+        Client { address: format!("{}:{}", self.host, self.port) }
     }
 
     /// Starts the stopped node on the same folder.
@@ -170,7 +180,7 @@ impl Node {
             .env("TIDEMARK_DATA_DIR", self.data.join("data"))
             .env("TIDEMARK_DATA_WAL_DIR", self.data.join("wal"))
             .env("TIDEMARK_BIND_ADDRESS", &self.bind_address)
-            .env("TIDEMARK_HTTP_BIND_ADDRESS", format!("127.0.0.1:{}", self.port))
+            .env("TIDEMARK_HTTP_BIND_ADDRESS", self.client().address)
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a second handle"))
             .stderr(log);
@@ -200,6 +210,12 @@ impl Node {
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
         let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap_or_default();
         line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) << 10
+    }
+
+    /// Files and connections the node's process has open.
+    pub fn descriptors(&self) -> usize {
+        let id = self.child.as_ref().map_or(0, Child::id);
+        std::fs::read_dir(format!("/proc/{id}/fd")).map_or(0, Iterator::count)
     }
 
     /// CPU time the node's process has taken.
@@ -240,9 +256,4 @@ impl Drop for Node {
             eprintln!("log of the node:\n{}", self.log());
         }
     }
-}
-
-pub fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("a local address").port()
 }

@@ -5,6 +5,8 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use super::TRUE_WITHIN;
+
 /// Certificate and key of 127.0.0.1, PEM.
 pub const LOCALHOST: &str = include_str!("localhost.pem");
 
@@ -75,7 +77,7 @@ impl Receiver {
             if count >= lines {
                 return posted;
             }
-            assert!(started.elapsed() < Duration::from_secs(30), "only {count} lines came: {posted:?}");
+            assert!(started.elapsed() < TRUE_WITHIN, "only {count} lines came: {posted:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

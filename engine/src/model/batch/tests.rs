@@ -1,6 +1,7 @@
 //! Batches come back as they were built, and no bytes make reading one panic.
 
 use super::*;
+use crate::model::{Value, series_key};
 use proptest::prelude::*;
 
 fn sample() -> Batch {

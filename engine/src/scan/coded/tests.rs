@@ -219,6 +219,11 @@ fn questions_about_what_exists_and_their_answers_come_back() {
         CatalogKind::Series,
         CatalogKind::TagValues { keys: vec![b"host".to_vec()] },
         CatalogKind::Cost,
+        CatalogKind::FirstSeries { order: SeriesOrder::Tags, rows: None },
+        CatalogKind::FirstSeries {
+            order: SeriesOrder::TagSets(vec![b"host".to_vec()]),
+            rows: Some(Expr::Tag(b"host".to_vec())),
+        },
     ] {
         comes_back(&CatalogRequest {
             shards: vec![ShardRef { shard: ShardId(3), group: ShardGroupId(2) }],

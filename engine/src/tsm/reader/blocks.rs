@@ -65,16 +65,13 @@ impl<D: Disk> TsmReader<D> {
     /// too: when there is a read, some of them come along into the cache.
     pub async fn read_first(&self, blocks: &[BlockEntry], wanted: Wanted<'_>) -> Result<BlockRows> {
         let Some(block) = blocks.first() else { return Ok(BlockRows::default()) };
-        let (groups, inline) = self.damaged(block.page_offset(), block.chunks())?;
+        if block.is_inline {
+            return self.decode_inline(block, wanted);
+        }
+        let (groups, _) = self.damaged(block.page_offset(), block.chunks())?;
         let chosen = choose(&groups, wanted);
         if chosen.is_empty() {
             return Ok(BlockRows::default());
-        }
-        if block.is_inline {
-            return self.damaged(
-                block.page_offset(),
-                decode_chosen(&chosen, |chunk| Ok(&inline[chunk.at..chunk.at + chunk.length])),
-            );
         }
         if block.data_length <= WHOLE_BYTES_MAX && matches!(wanted, Wanted::Fields(_)) {
             let whole = self.whole(blocks).await?;
@@ -262,8 +259,23 @@ impl<D: Disk> TsmReader<D> {
 
     /// Rows of the first of `blocks` that lie close enough together for one read; at least one. Give blocks in file order.
     pub async fn read_blocks(&self, blocks: &[BlockEntry], wanted: Wanted<'_>) -> Result<Vec<BlockRows>> {
+        let inline = blocks.iter().take_while(|block| block.is_inline);
+        let inline: Vec<BlockRows> =
+            inline.map(|block| self.decode_inline(block, wanted)).collect::<Result<_>>()?;
+        if !inline.is_empty() {
+            return Ok(inline);
+        }
         let run = self.read_run_bytes(blocks).await?;
         run.iter().zip(blocks).map(|(bytes, block)| self.decode_block(block, bytes, wanted)).collect()
+    }
+
+    /// Rows of a block that stands in its index page.
+    pub(super) fn decode_inline(&self, block: &BlockEntry, wanted: Wanted<'_>) -> Result<BlockRows> {
+        let (groups, bytes) = self.damaged(block.page_offset(), block.chunks())?;
+        let decoded = decode_chosen(&choose(&groups, wanted), |chunk| {
+            bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("chunk"))
+        });
+        self.damaged(block.page_offset(), decoded)
     }
 
     /// Rows of a block whose checked data is `bytes`.

@@ -80,6 +80,12 @@ impl<D: Disk> SeriesCursor<D> {
         Ok(true)
     }
 
+    /// Leaves out the index page at hand, which cannot be read: for whoever saves what else a damaged file has. Only a cursor that reads
+    /// page by page ([`TsmReader::cursor`]) misses nothing but that page.
+    pub fn skip_page(&mut self) {
+        self.next_page();
+    }
+
     /// As [`Self::next_into`], its blocks not listed; `None` at the end.
     pub async fn next_unlisted(&mut self, series: &mut SeriesEntry) -> Result<Option<UnlistedBlocks>> {
         let Some((page, entries)) = self.step(series).await? else { return Ok(None) };

@@ -5,6 +5,7 @@
 
 use tidemark_engine::model::coded::{Coded, bytes_of, whole};
 use tidemark_engine::scan::request::ShardRef;
+use tidemark_engine::{Error, Result as EngineResult};
 
 use super::{ByCore, FanOut};
 use crate::cluster::{Answer, Call, CallError};
@@ -34,11 +35,17 @@ impl FanOut {
     }
 
     async fn serve_scan(&self, question: ScanQuestion, answer: &mut dyn Answer) -> Sent {
-        let ScanQuestion { is_long, mut request } = question;
+        let ScanQuestion { is_long, lack_max, mut request } = question;
+        if !self.may_answer(lack_max).await {
+            return send(answer, &Piece::Behind).await;
+        }
         if is_long {
             self.cores.runtime().count_as_long().await;
         }
-        let mut by_core = self.here(&request.shards);
+        let mut by_core = match self.here(&request.shards) {
+            Ok(by_core) => by_core,
+            Err(error) => return send(answer, &Piece::Failed(error)).await,
+        };
         self.leave_out(&mut by_core, &request.measurement, request.series.as_ref());
         if by_core.len() > 1 {
             return send(answer, &Piece::Apart(by_core.into_values().collect())).await;
@@ -71,13 +78,16 @@ impl FanOut {
     }
 
     async fn serve_catalog(&self, question: CatalogQuestion, answer: &mut dyn Answer) -> Sent {
-        let CatalogQuestion { known, request } = question;
+        let CatalogQuestion { known, lack_max, request } = question;
+        if !self.may_answer(lack_max).await {
+            return send(answer, &Piece::Behind).await;
+        }
         let changes = self.cores.schema_changes();
         let replies = if known == Some(changes) {
             None
         } else {
-            let by_core = self.here(&request.shards);
-            match while_working(self.cores.runtime(), self.catalog_here(by_core, &request), answer).await? {
+            let replies = async { self.catalog_here(self.here(&request.shards)?, &request).await };
+            match while_working(self.cores.runtime(), replies, answer).await? {
                 Ok(replies) => Some(replies),
                 Err(error) => return send(answer, &Piece::Failed(error)).await,
             }
@@ -91,16 +101,28 @@ impl FanOut {
         Ok(())
     }
 
-    /// Shards by the cores that have them; what is gone is nowhere.
-    fn here(&self, shards: &[ShardRef]) -> ByCore {
+    async fn may_answer(&self, lack_max: u64) -> bool {
+        self.cores.lag().lack_of(self.this()) <= lack_max && self.deletes_are_done().await
+    }
+
+    /// Shards by the cores that have them; what was dropped is nowhere. An error: one has gone to another node, which is to be asked.
+    fn here(&self, shards: &[ShardRef]) -> EngineResult<ByCore> {
         let placements = self.placements();
         let mut by_core = ByCore::new();
         for shard in shards {
             if let Some(core) = placements.get(&shard.shard) {
                 by_core.entry(*core).or_default().push(*shard);
+            } else if self
+                .cores
+                .view()
+                .current()
+                .live_group(shard.group)
+                .is_some_and(|group| group.shard(shard.shard).is_some())
+            {
+                return Err(Error::Closed);
             }
         }
-        by_core
+        Ok(by_core)
     }
 }
 

@@ -1,0 +1,65 @@
+"""Writes bodies of ten integer fields to a server under callgrind, which counts from the second quarter of them on. With TIMES it counts
+none of that but questions about it, each asked so many times once all is in files.
+
+  bench/bodies.py PORT PID HOSTS BODIES ROWS [TIMES]
+"""
+import http.client
+import random
+import subprocess
+import sys
+import time
+import urllib.parse
+
+port, pid, hosts, bodies, rows, *times = map(int, sys.argv[1:])
+TAGS = 'region=eu-central-1,datacenter=eu-central-1a,os=Ubuntu16.10,arch=x86,team=SF,service=6,service_version=0'
+FIELDS = ['user', 'system', 'idle', 'nice', 'iowait', 'irq', 'softirq', 'steal', 'guest', 'guest_nice']
+QUESTIONS = [
+    "SELECT max(usage_user) FROM cpu WHERE hostname = 'host_7' AND {span} GROUP BY time(1m)",
+    "SELECT max(*) FROM cpu WHERE hostname =~ /host_1./ AND {span} GROUP BY time(1h)",
+    'SELECT mean(*) FROM cpu WHERE {span} GROUP BY time(1h), hostname',
+    'SELECT * FROM cpu WHERE usage_user > 90 AND {span}',
+    'SELECT * FROM cpu GROUP BY hostname ORDER BY time DESC LIMIT 1',
+    'SELECT max(usage_user), mean(usage_user), count(usage_user) FROM cpu',
+]
+
+
+def count(word):
+    subprocess.run(['callgrind_control', '-i', word, str(pid)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
+
+
+def ask(path):
+    connection.request('GET', path)
+    answer = connection.getresponse()
+    text = answer.read().decode()
+    assert answer.status == 200 and '"error"' not in text, text[:500]
+    return text
+
+
+random.seed(7)
+values = [[50] * len(FIELDS) for _ in range(hosts)]
+connection = http.client.HTTPConnection('127.0.0.1', port, timeout=120)
+for body in range(bodies):
+    if body == bodies // 4 and not times:
+        count('on')
+    lines = []
+    for row in range(body * rows, (body + 1) * rows):
+        host = row % hosts
+        values[host] = [min(100, max(0, value + random.randint(-2, 2))) for value in values[host]]
+        fields = ','.join(f'usage_{name}={value}i' for name, value in zip(FIELDS, values[host]))
+        lines.append(f'cpu,hostname=host_{host},rack={host % 100},{TAGS} {fields} {1700000000 + row // hosts * 10}000000000')
+    connection.request('POST', '/write?db=d', '\n'.join(lines))
+    answer = connection.getresponse()
+    assert answer.status == 204, answer.read()
+    answer.read()
+if times:
+    while any(line.startswith('tidemark_cache_rows{') and not line.endswith(' 0') for line in ask('/metrics').splitlines()):
+        time.sleep(1)
+    span = f'time >= 1700000000s AND time < {1700000000 + bodies * rows // hosts * 10}s'
+    paths = ['/query?db=d&q=' + urllib.parse.quote(question.format(span=span)) for question in QUESTIONS]
+    # The first time opens files.
+    for turn in range(times[0] + 1):
+        if turn == 1:
+            count('on')
+        for path in paths:
+            ask(path)
+count('off')

@@ -1,0 +1,72 @@
+//! The folder of a stopped InfluxDB, as `tidemarkd move-in` takes it: as large as wanted, within minutes.
+
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+
+use clap::Args;
+use tidemark::influxdb::catalogue::{Catalogue, Database, Group, Policy, Shard};
+use tidemark::influxdb::tsm_writer::TsmWriter;
+use tidemark_engine::model::ColumnData;
+
+const SECOND: i64 = 1_000_000_000;
+const WEEK: i64 = 7 * 86_400 * SECOND;
+/// A Monday in 2016.
+const START: i64 = 1_451_865_600 * SECOND;
+
+/// Series of a file: one has 2 GB at most.
+const FILE_SERIES: u64 = 4_000_000;
+
+#[derive(Args)]
+pub struct Options {
+    /// New or empty; gets `meta` and `data`.
+    folder: PathBuf,
+    /// Each has a field of floats.
+    #[arg(long, default_value_t = 1_000_000)]
+    series: u64,
+    /// Of each series, ten seconds apart.
+    #[arg(long, default_value_t = 1)]
+    values: u32,
+}
+
+pub fn run(options: &Options) -> Result<(), String> {
+    write(options).map_err(|error| format!("{}: {error}", options.folder.display()))
+}
+
+fn write(options: &Options) -> io::Result<()> {
+    let shard = options.folder.join("data/benchmark/autogen/1");
+    fs::create_dir_all(&shard)?;
+    let times: Vec<i64> = (0..i64::from(options.values)).map(|step| START + step * 10 * SECOND).collect();
+    for (file, from) in (0..options.series).step_by(FILE_SERIES as usize).enumerate() {
+        let mut writer = TsmWriter::create(&shard.join(format!("{:09}-000000001.tsm", file + 1)))?;
+        for series in from..options.series.min(from + FILE_SERIES) {
+            let key =
+                format!("state,host=host_{series:09},rack={},region=r{}#!~#value", series % 100, series % 7);
+            let value = |step: u32| (series.wrapping_mul(7919) % 1000 + u64::from(step)) as f64 / 4.0;
+            let values = ColumnData::Float((0..options.values).map(value).collect());
+            writer.add(key.as_bytes(), &times, &values)?;
+        }
+        writer.finish()?;
+    }
+    let group =
+        Group { id: 1, start: START, end: START + WEEK, deleted_at: 0, shards: vec![Shard { id: 1 }] };
+    let policy = Policy {
+        name: "autogen".to_owned(),
+        duration: 0,
+        group_duration: WEEK,
+        replicas: 1,
+        groups: vec![group],
+        subscriptions: Vec::new(),
+    };
+    let database = Database {
+        name: "benchmark".to_owned(),
+        default_policy: "autogen".to_owned(),
+        policies: vec![policy],
+        continuous_queries: Vec::new(),
+    };
+    let databases = vec![database];
+    let catalogue = Catalogue { databases, last_group_id: 1, last_shard_id: 1, ..Catalogue::default() };
+    let meta = options.folder.join("meta");
+    fs::create_dir_all(&meta)?;
+    fs::write(meta.join("meta.db"), catalogue.to_bytes())
+}

@@ -1,0 +1,204 @@
+//! The making of a batch, point by point.
+
+use super::values::copy_values;
+use super::{Batch, HEADER_BYTES, Header, NO_TIMES, RowStart, le_u16, with_time};
+use crate::model::field::FieldType;
+use crate::model::series_key;
+use crate::model::varint::{put_varint, write_varints, zigzag};
+
+/// Most bytes of a row before its values: four varints.
+const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;
+
+/// Collects points of one shard and writes them as a batch.
+///
+/// The caller keeps its own map from keys to the positions that [`add_series`](Self::add_series) and
+/// [`add_shape`](Self::add_shape) return.
+#[derive(Debug, Default)]
+pub struct BatchBuilder {
+    /// Room for the header, then the series table: what the batch begins with. Empty before the first series.
+    head: Vec<u8>,
+    series_count: u32,
+    shapes: Vec<u8>,
+    shape_count: u32,
+    /// The rows are the first `rows_length` bytes.
+    rows: Vec<u8>,
+    rows_length: usize,
+    row_count: u32,
+    /// Key of the last series, and the last row.
+    key: Vec<u8>,
+    before: RowStart,
+    /// Of all rows, when there is one.
+    times: (i64, i64),
+    /// Bytes of the last batch, which the next one will probably have, too.
+    expected: usize,
+}
+
+impl BatchBuilder {
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.row_count == 0
+    }
+
+    pub fn row_count(&self) -> usize {
+        self.row_count as usize
+    }
+
+    /// Bytes the finished batch will have.
+    pub fn byte_len(&self) -> usize {
+        self.head.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length
+    }
+
+    /// Adds a series that is not in the table yet; its position.
+    #[inline]
+    pub fn add_series(&mut self, hash: u64, key: &[u8]) -> u32 {
+        debug_assert_eq!(hash, series_key::hash(key), "BUG: a series with another series' hash");
+        if self.head.is_empty() {
+            self.begin();
+        }
+        let shared = shared_prefix(&self.key, key);
+        let rest = &key[shared..];
+        self.head.extend_from_slice(&hash.to_le_bytes());
+        match (shared, rest.len()) {
+            // Two small varints in one go.
+            (0..0x80, 0..0x80) => {
+                self.head.extend_from_slice(&(shared as u16 | (rest.len() as u16) << 8).to_le_bytes());
+            }
+            _ => {
+                [shared, rest.len()].into_iter().for_each(|length| put_varint(&mut self.head, length as u64))
+            }
+        }
+        self.head.extend_from_slice(rest);
+        self.key.truncate(shared);
+        self.key.extend_from_slice(rest);
+        self.series_count += 1;
+        self.series_count - 1
+    }
+
+    /// Adds a shape that is not in the table yet; its position. Names are unescaped and at most 65,535 bytes.
+    pub fn add_shape<'a>(
+        &mut self,
+        measurement: &[u8],
+        fields: impl ExactSizeIterator<Item = (FieldType, &'a [u8])>,
+    ) -> u32 {
+        self.shapes.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
+        self.shapes.extend_from_slice(measurement);
+        self.shapes.extend_from_slice(&(fields.len() as u16).to_le_bytes());
+        for (field_type, name) in fields {
+            self.shapes.push(field_type as u8);
+            self.shapes.extend_from_slice(&(name.len() as u16).to_le_bytes());
+            self.shapes.extend_from_slice(name);
+        }
+        self.shape_count += 1;
+        self.shape_count - 1
+    }
+
+    /// Adds a row whose values are already encoded in the order of the shape. Every row that is written comes this way: a call
+    /// would cost a hundredth of all its instructions.
+    #[inline(always)]
+    pub fn add_row(&mut self, series: u32, shape: u32, timestamp: i64, values: &[u8]) {
+        let room = self.rows_length + ROW_HEADER_MAX + values.len();
+        if self.rows.len() < room {
+            self.rows.resize(2 * room, 0);
+        }
+        let out = &mut self.rows[self.rows_length..];
+        let mut length = 0;
+        let step = i64::from(series) - i64::from(self.before.series);
+        let time_step = timestamp.wrapping_sub(self.before.timestamp);
+        let numbers = [zigzag(step), u64::from(shape), zigzag(time_step), values.len() as u64];
+        write_varints(out, &mut length, numbers);
+        copy_values(&mut out[length..length + values.len()], values);
+        self.before = RowStart { series: series.wrapping_add(1), timestamp };
+        self.times = with_time(if self.row_count == 0 { NO_TIMES } else { self.times }, timestamp);
+        self.rows_length += length + values.len();
+        self.row_count += 1;
+    }
+
+    #[cold]
+    fn begin(&mut self) {
+        self.head.reserve(self.expected.max(HEADER_BYTES));
+        self.head.resize(HEADER_BYTES, 0);
+    }
+
+    /// Writes the batch and leaves the builder empty.
+    pub fn finish(&mut self, version: u64, node: u64) -> Batch {
+        if self.head.is_empty() {
+            self.begin();
+        }
+        let length = self.byte_len();
+        // Nothing but the rows is copied: keys are most of a batch of many series.
+        let mut bytes = std::mem::take(&mut self.head);
+        let series_bytes = bytes.len() - HEADER_BYTES;
+        let header = Header {
+            length: length as u32,
+            series: self.series_count,
+            shapes: self.shape_count,
+            rows: self.row_count,
+            series_bytes: series_bytes as u32,
+            shape_bytes: self.shapes.len() as u32,
+            row_bytes: self.rows_length as u32,
+        };
+        bytes[..HEADER_BYTES].copy_from_slice(&header.to_bytes(version, node));
+        bytes.reserve_exact(length - bytes.len());
+        bytes.extend_from_slice(&self.shapes);
+        bytes.extend_from_slice(&self.rows[..self.rows_length]);
+        // Batches are accounted for by their length.
+        if bytes.capacity() - length > length / 4 {
+            bytes.shrink_to_fit();
+        }
+        let batch = Batch {
+            shapes: positions(self.shape_count, HEADER_BYTES + series_bytes, |at| shape_length(&bytes[at..])),
+            rows_at: (HEADER_BYTES + series_bytes + self.shapes.len()) as u32,
+            times: if self.row_count == 0 { NO_TIMES } else { self.times },
+            bytes,
+        };
+        self.expected = length;
+        self.clear();
+        batch
+    }
+
+    pub fn clear(&mut self) {
+        self.head.clear();
+        self.shapes.clear();
+        self.rows_length = 0;
+        self.key.clear();
+        self.before = RowStart::default();
+        (self.series_count, self.shape_count, self.row_count) = (0, 0, 0);
+    }
+}
+
+fn positions(count: u32, start: usize, length_at: impl Fn(usize) -> usize) -> Vec<u32> {
+    let mut at = start;
+    (0..count)
+        .map(|_| {
+            let here = at as u32;
+            at += length_at(at);
+            here
+        })
+        .collect()
+}
+
+fn shape_length(shape: &[u8]) -> usize {
+    let mut at = 4 + le_u16(shape, 0) as usize;
+    for _ in 0..le_u16(shape, at - 2) {
+        at += 3 + le_u16(shape, at + 1) as usize;
+    }
+    at
+}
+
+/// Length of the prefix two keys share.
+#[inline]
+pub fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
+    let mut at = 0;
+    // Neighbouring keys share much: eight bytes at a time.
+    while let (Some(left), Some(right)) = (a[at..].first_chunk::<8>(), b[at..].first_chunk::<8>()) {
+        let differs = u64::from_le_bytes(*left) ^ u64::from_le_bytes(*right);
+        if differs != 0 {
+            return at + differs.trailing_zeros() as usize / 8;
+        }
+        at += 8;
+    }
+    at + a[at..].iter().zip(&b[at..]).take_while(|(a, b)| a == b).count()
+}

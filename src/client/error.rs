@@ -1,0 +1,76 @@
+//! Why something was not written or answered, and whether it is worth trying again.
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum Error {
+    /// Nothing was sent: a point that line protocol cannot say, an address that is none, or a server that
+    /// is not trusted.
+    Invalid(String),
+    /// The server does not take this, now or later. `message` is what it said.
+    Refused { status: u16, message: String },
+    /// Some points of the batch are stored, the others never will be. `message` is what the server said, `dropped` how many it did
+    /// not take.
+    Partial { message: String, dropped: Option<usize> },
+    /// The server was not reached, or has no room now: the same may succeed later.
+    Unavailable { message: String, status: Option<u16>, retry_after: Option<Duration> },
+    /// The answer broke off, or does not fit the type of the rows.
+    Answer(String),
+    /// The buffer of a [`Writer`](crate::Writer) is full of what could not be written. Its `flush` hands that over.
+    BufferFull,
+}
+
+impl Error {
+    /// Whether the same may succeed later.
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::Unavailable { .. })
+    }
+
+    /// What a refusal means; `text` is what the server said.
+    pub(crate) fn refusal(status: u16, retry_after: Option<Duration>, text: String) -> Self {
+        let message = match text.is_empty() {
+            true => format!("the server answered with status {status}"),
+            false => text,
+        };
+        match status {
+            408 | 429 | 500.. => Self::Unavailable { message, status: Some(status), retry_after },
+            400 if message.starts_with("partial write") => {
+                let dropped = message.rsplit_once("dropped=").and_then(|(_, count)| count.parse().ok());
+                Self::Partial { message, dropped }
+            }
+            _ => Self::Refused { status, message },
+        }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Invalid(message)
+            | Self::Refused { message, .. }
+            | Self::Partial { message, .. }
+            | Self::Unavailable { message, .. }
+            | Self::Answer(message) => f.write_str(message),
+            Self::BufferFull => f.write_str("the buffer is full of points that could not be written"),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<ureq::Error> for Error {
+    fn from(error: ureq::Error) -> Self {
+        use ureq::Error as E;
+        match error {
+            // The other side speaks no TLS, or has a certificate that nobody trusts.
+            E::Io(error) if error.kind() == ErrorKind::InvalidData => Self::Invalid(error.to_string()),
+            E::Io(_) | E::Timeout(_) | E::HostNotFound | E::ConnectionFailed | E::Protocol(_) => {
+                Self::Unavailable { message: error.to_string(), status: None, retry_after: None }
+            }
+            other => Self::Invalid(other.to_string()),
+        }
+    }
+}

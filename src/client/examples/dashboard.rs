@@ -1,0 +1,42 @@
+//! Asks what a dashboard asks: the mean of every hour, by city.
+//!
+//!     cargo run -p tidemark-client --example dashboard -- http://127.0.0.1:8086 DATABASE SINCE UNTIL
+//!
+//! SINCE and UNTIL are in seconds since 1970. The data may come from the example `importer`, as the measurement `air`.
+
+use std::env;
+use std::error::Error;
+
+use serde::Deserialize;
+use tidemark_client::Client;
+
+/// A row: two columns, and the tag that the query groups by.
+#[derive(Deserialize)]
+struct Hour {
+    /// ns since 1970.
+    time: i64,
+    city: String,
+    /// There is none for an hour without points.
+    temperature: Option<f64>,
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    let [url, database, since, until] = arguments.as_slice() else {
+        return Err("usage: dashboard URL DATABASE SINCE UNTIL".into());
+    };
+    let client = Client::new(url).database(database);
+    let text = "SELECT mean(temperature) AS temperature FROM air WHERE time >= $since AND time < $until \
+                GROUP BY time(1h), city";
+    let hours = client
+        .query(text)
+        .bind("since", since.parse::<i64>()? * 1_000_000_000)
+        .bind("until", until.parse::<i64>()? * 1_000_000_000)
+        .rows::<Hour>()?;
+    for hour in hours {
+        let Hour { time, city, temperature } = hour?;
+        let shown = temperature.map_or("–".to_owned(), |number| format!("{number:.1} °C"));
+        println!("{} {city}: {shown}", time / 1_000_000_000);
+    }
+    Ok(())
+}

@@ -1,0 +1,35 @@
+//! Samples how busy this machine is, ten times a second, and writes what it finds in batches.
+//!
+//!     cargo run -p tidemark-client --example sensor -- http://127.0.0.1:8086 SAMPLES
+
+use std::error::Error;
+use std::time::Duration;
+use std::{env, fs, thread};
+
+use tidemark_client::{Batching, Client, Point, Writer};
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let mut arguments = env::args().skip(1);
+    let url = arguments.next().unwrap_or("http://127.0.0.1:8086".to_owned());
+    let samples: u32 = arguments.next().map_or(Ok(100), |number| number.parse())?;
+
+    let client = Client::new(&url).database("machines");
+    client.query("CREATE DATABASE machines").run()?;
+    let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
+
+    // While the server is away, points wait in the writer's buffer.
+    let writer = Writer::new(client, Batching { interval: Duration::from_secs(5), ..Batching::default() });
+    for _ in 0..samples {
+        let load = fs::read_to_string("/proc/loadavg")?;
+        let mut numbers = load.split([' ', '/']);
+        let point = Point::new("load")
+            .tag("host", host.trim())
+            .field("one_minute", numbers.next().unwrap_or_default().parse::<f64>()?)
+            .field("running", numbers.nth(2).unwrap_or_default().parse::<i64>()?);
+        writer.write(&point)?;
+        thread::sleep(Duration::from_millis(100));
+    }
+    writer.close()?;
+    println!("{samples} samples are stored");
+    Ok(())
+}

@@ -1,0 +1,184 @@
+//! Points to line protocol.
+//!
+//! `measurement,tag=value field=1.5,other="text" 1000`
+//!
+//! A backslash before a delimiter makes it part of a name. Nothing stands for a backslash itself, so one at a name's end, or
+//! before a delimiter, would hide what follows; and no escape hides a newline for good. Such names are errors.
+
+use std::fmt::Write;
+
+use crate::{Error, Point, Precision, Value};
+
+/// Delimiters in tags and in the keys of fields. A measurement may hold an equals sign as it is.
+const DELIMITERS: [char; 3] = [',', ' ', '='];
+
+/// Appends a point; after an error `out` is as before.
+pub(crate) fn put(
+    out: &mut String,
+    point: &Point,
+    time_ns: Option<i64>,
+    precision: Precision,
+) -> Result<(), Error> {
+    let start = out.len();
+    let put = try_put(out, point, time_ns, precision);
+    if put.is_err() {
+        out.truncate(start);
+    }
+    put
+}
+
+fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Precision) -> Result<(), Error> {
+    let measurement = point.measurement.as_str();
+    if measurement.starts_with(['#', '\t', '\0']) {
+        return Err(cannot_say("measurement", measurement, "begins a comment or a blank"));
+    }
+    put_name(out, "measurement", measurement, &DELIMITERS[..2])?;
+    for (nth, (key, value)) in point.tags.iter().enumerate() {
+        check_key("tag", key, point.tags[..nth].iter().map(|(key, _)| key))?;
+        if !value.is_empty() {
+            out.push(',');
+            put_name(out, "tag key", key, &DELIMITERS)?;
+            out.push('=');
+            put_name(out, "tag value", value, &DELIMITERS)?;
+        }
+    }
+    let mut delimiter = ' ';
+    for (nth, (key, value)) in point.fields.iter().enumerate() {
+        check_key("field", key, point.fields[..nth].iter().map(|(key, _)| key))?;
+        if *value != Value::Null {
+            out.push(delimiter);
+            put_name(out, "field key", key, &DELIMITERS)?;
+            out.push('=');
+            put_value(out, key, value)?;
+            delimiter = ',';
+        }
+    }
+    if delimiter == ' ' {
+        return Err(Error::Invalid(format!("a point of {measurement:?} has no field")));
+    }
+    if let Some(time_ns) = time_ns {
+        let _ = write!(out, " {}", time_ns.div_euclid(precision.nanoseconds()));
+    }
+    Ok(())
+}
+
+fn check_key<'k>(kind: &str, key: &str, mut earlier: impl Iterator<Item = &'k String>) -> Result<(), Error> {
+    if key == "time" {
+        return Err(Error::Invalid(format!("a {kind} cannot be called \"time\": that is the timestamp")));
+    }
+    match earlier.any(|other| other == key) {
+        true => Err(Error::Invalid(format!("the {kind} {key:?} is given twice"))),
+        false => Ok(()),
+    }
+}
+
+fn cannot_say(kind: &str, name: &str, why: &str) -> Error {
+    Error::Invalid(format!("line protocol cannot say the {kind} {name:?}: it {why}"))
+}
+
+fn put_name(out: &mut String, kind: &str, name: &str, delimiters: &[char]) -> Result<(), Error> {
+    if name.is_empty() {
+        return Err(Error::Invalid(format!("a {kind} is empty")));
+    }
+    let mut letters = name.chars().peekable();
+    while let Some(letter) = letters.next() {
+        match letter {
+            '\n' | '\r' => return Err(cannot_say(kind, name, "has a line break")),
+            '\\' if letters.peek().is_none_or(|next| DELIMITERS.contains(next) || *next == '"') => {
+                return Err(cannot_say(
+                    kind,
+                    name,
+                    "has a backslash at its end or before one of , = \" or a blank",
+                ));
+            }
+            letter if delimiters.contains(&letter) => out.push('\\'),
+            _ => {}
+        }
+        out.push(letter);
+    }
+    Ok(())
+}
+
+fn put_value(out: &mut String, key: &str, value: &Value) -> Result<(), Error> {
+    let _ = match value {
+        Value::Null => Ok(()),
+        Value::Boolean(value) => write!(out, "{value}"),
+        Value::Integer(number) => write!(out, "{number}i"),
+        Value::Unsigned(number) => {
+            return Err(Error::Invalid(format!("the field {key:?} is beyond the integers: {number}")));
+        }
+        Value::Float(number) if !number.is_finite() => {
+            return Err(Error::Invalid(format!(
+                "the field {key:?} is no number that can be stored: {number}"
+            )));
+        }
+        // With an exponent where the digits would be many.
+        Value::Float(number) => write!(out, "{number:?}"),
+        Value::String(text) => {
+            out.push('"');
+            for letter in text.chars() {
+                if matches!(letter, '"' | '\\') {
+                    out.push('\\');
+                }
+                out.push(letter);
+            }
+            out.push('"');
+            Ok(())
+        }
+    };
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn points_are_written_as_the_protocol_has_them() {
+        let check = |point: Point, want: &str| assert_eq!(point.to_line().unwrap(), want);
+        check(Point::new("m").field("v", 1.0), "m v=1.0");
+        check(Point::new("a b,c=d").field("v", 1), r"a\ b\,c=d v=1i");
+        check(Point::new("m").tag("a b", "c=d,e").field("f, =", true), r"m,a\ b=c\=d\,e f\,\ \==true");
+        check(
+            Point::new("m").tag("path", r"C:\tmp").tag("none", "").field("v", 1e300),
+            r"m,path=C:\tmp v=1e300",
+        );
+        check(Point::new("m").field("s", "a \"b\\\nm v=2"), "m s=\"a \\\"b\\\\\nm v=2\"");
+        check(
+            Point::new("m").field("a", None::<f64>).field("b", i64::MIN).time_ns(-1),
+            "m b=-9223372036854775808i -1",
+        );
+    }
+
+    #[test]
+    fn what_the_protocol_cannot_say_is_an_error() {
+        let check = |point: Point, want: &str| {
+            let error = point.to_line().unwrap_err().to_string();
+            assert!(error.contains(want), "{error}");
+        };
+        let point = |name: &str| Point::new(name).field("v", 1);
+        check(point(""), "a measurement is empty");
+        check(point("#m"), "comment");
+        check(point("m\nother v=1"), "line break");
+        check(point("m\\"), "backslash");
+        check(Point::new("m"), "no field");
+        check(Point::new("m").field("v", None::<f64>), "no field");
+        check(Point::new("m").field("v", f64::NAN), "NaN");
+        check(Point::new("m").field("v", u64::MAX), "beyond the integers");
+        check(Point::new("m").field("", 1), "a field key is empty");
+        check(Point::new("m").field("time", 1), "timestamp");
+        check(point("m").tag("", "x"), "a tag key is empty");
+        check(point("m").tag("k", "a\n"), "line break");
+        check(point("m").tag("k", r"C:\"), "backslash");
+        check(point("m").tag("k", "a").tag("k", "b"), "given twice");
+    }
+
+    #[test]
+    fn a_time_is_cut_to_the_precision() {
+        let mut out = String::new();
+        put(&mut out, &Point::new("m").field("v", 1), Some(-1), Precision::Second).unwrap();
+        assert_eq!(out, "m v=1i -1");
+        assert!(put(&mut out, &Point::new("m").tag("k", "v"), None, Precision::Second).is_err());
+        assert_eq!(out, "m v=1i -1", "a refused point leaves nothing behind");
+    }
+}

@@ -1,0 +1,167 @@
+//! Requests as data: what is asked for, and on whose behalf. Nothing here opens a socket.
+
+use std::io::Write;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use ureq::http::{HeaderMap, Request, request::Builder};
+
+use crate::Error;
+
+/// Shorter bodies are sent as they are: they fit in a packet or two.
+const GZIP_BYTES_MIN: usize = 1024;
+
+/// How exact the timestamps are that are sent. Fewer digits, shorter lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Precision {
+    #[default]
+    Nanosecond,
+    Microsecond,
+    Millisecond,
+    Second,
+    Minute,
+    Hour,
+}
+
+impl Precision {
+    fn token(self) -> &'static str {
+        match self {
+            Self::Nanosecond => "n",
+            Self::Microsecond => "u",
+            Self::Millisecond => "ms",
+            Self::Second => "s",
+            Self::Minute => "m",
+            Self::Hour => "h",
+        }
+    }
+
+    pub(crate) fn nanoseconds(self) -> i64 {
+        match self {
+            Self::Nanosecond => 1,
+            Self::Microsecond => 1_000,
+            Self::Millisecond => 1_000_000,
+            Self::Second => 1_000_000_000,
+            Self::Minute => 60_000_000_000,
+            Self::Hour => 3_600_000_000_000,
+        }
+    }
+}
+
+/// How many nodes of a cluster must have a write before it is acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Consistency {
+    /// Any node, even one that only keeps it for the owners.
+    Any,
+    One,
+    Quorum,
+    All,
+}
+
+impl Consistency {
+    fn token(self) -> &'static str {
+        match self {
+            Self::Any => "any",
+            Self::One => "one",
+            Self::Quorum => "quorum",
+            Self::All => "all",
+        }
+    }
+}
+
+/// What goes with every request of a client.
+#[derive(Clone, Default)]
+pub(crate) struct Target {
+    /// Without a slash at its end.
+    pub url: String,
+    pub database: String,
+    pub retention_policy: String,
+    pub precision: Precision,
+    pub consistency: Option<Consistency>,
+    /// The header's value.
+    pub authorization: Option<String>,
+}
+
+impl Target {
+    pub fn authorize(&mut self, name: &str, password: &str) {
+        self.authorization = Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{password}"))));
+    }
+
+    pub fn ping(&self) -> Result<Request<Vec<u8>>, Error> {
+        finish(self.begin("GET", "ping", &[]), Vec::new())
+    }
+
+    pub fn write(&self, lines: &str) -> Result<Request<Vec<u8>>, Error> {
+        let parameters = [
+            ("db", self.database.as_str()),
+            ("rp", &self.retention_policy),
+            ("precision", self.precision.token()),
+            ("consistency", self.consistency.map_or("", Consistency::token)),
+        ];
+        let request =
+            self.begin("POST", "write", &parameters).header("Content-Type", "text/plain; charset=utf-8");
+        match lines.len() < GZIP_BYTES_MIN {
+            true => finish(request, lines.into()),
+            false => finish(request.header("Content-Encoding", "gzip"), gzip(lines.as_bytes())),
+        }
+    }
+
+    /// `parameters` is a JSON object. The text goes in the body: it may be longer than an address may be.
+    pub fn query(&self, text: &str, parameters: &str, chunk_rows: usize) -> Result<Request<Vec<u8>>, Error> {
+        let chunk_rows = chunk_rows.to_string();
+        let address = [
+            ("db", self.database.as_str()),
+            ("rp", &self.retention_policy),
+            ("epoch", "ns"),
+            ("chunked", "true"),
+            ("chunk_size", &chunk_rows),
+        ];
+        let request = self
+            .begin("POST", "query", &address)
+            .header("Content-Type", "application/x-www-form-urlencoded")
+            .header("Accept", "application/json");
+        finish(request, encoded(&[("q", text), ("params", parameters)]).into_bytes())
+    }
+
+    fn begin(&self, method: &str, path: &str, parameters: &[(&str, &str)]) -> Builder {
+        let url = format!("{}/{path}?{}", self.url, encoded(parameters));
+        let request = Request::builder().method(method).uri(url);
+        match &self.authorization {
+            Some(authorization) => request.header("Authorization", authorization),
+            None => request,
+        }
+    }
+}
+
+fn finish(request: Builder, body: Vec<u8>) -> Result<Request<Vec<u8>>, Error> {
+    request.body(body).map_err(|error| Error::Invalid(error.to_string()))
+}
+
+/// Parameters, without those that are empty.
+fn encoded(parameters: &[(&str, &str)]) -> String {
+    let given = parameters.iter().filter(|(_, value)| !value.is_empty());
+    let pairs = given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
+    encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("BUG: memory does not refuse bytes")
+}
+
+/// What an answer's head and body say of a refusal.
+pub(crate) fn refusal(status: u16, headers: &HeaderMap, body: &[u8]) -> Error {
+    #[derive(serde::Deserialize)]
+    struct Refusal {
+        error: String,
+    }
+    let text = match serde_json::from_slice(body) {
+        Ok(Refusal { error }) => error,
+        Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
+    };
+    let seconds = headers.get("Retry-After").and_then(|value| value.to_str().ok()?.parse().ok());
+    Error::refusal(status, seconds.map(Duration::from_secs), text)
+}

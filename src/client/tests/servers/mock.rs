@@ -1,0 +1,68 @@
+//! A server that gives prepared answers, one after the other, and remembers what was asked.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::thread::{self, JoinHandle};
+
+use flate2::read::GzDecoder;
+
+pub struct Mock {
+    pub url: String,
+    serving: JoinHandle<Vec<Asked>>,
+}
+
+pub struct Asked {
+    /// Method and path.
+    pub line: String,
+    pub headers: String,
+    /// Without its compression.
+    pub body: String,
+}
+
+impl Mock {
+    /// `answers` are status lines, headers and bodies.
+    pub fn new(answers: Vec<String>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let serving = thread::spawn(move || {
+            let serve = |answer: String| {
+                let (mut stream, _) = listener.accept().unwrap();
+                let asked = read(&mut BufReader::new(&stream));
+                stream.write_all(answer.as_bytes()).unwrap();
+                asked
+            };
+            answers.into_iter().map(serve).collect()
+        });
+        Self { url, serving }
+    }
+
+    /// Waits until all answers were given.
+    pub fn asked(self) -> Vec<Asked> {
+        self.serving.join().unwrap()
+    }
+}
+
+/// An answer, whose connection ends with it.
+pub fn answer(status: u16, headers: &str, body: &str) -> String {
+    let length = body.len();
+    format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
+}
+
+fn read(stream: &mut impl BufRead) -> Asked {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        assert!(stream.read_line(&mut head).unwrap() > 0, "a request broke off: {head}");
+    }
+    let (line, headers) = head.split_once("\r\n").unwrap();
+    let headers = headers.to_lowercase();
+    let header = |name: &str| headers.lines().find_map(|line| line.strip_prefix(name));
+    let length = header("content-length: ").map_or(0, |length| length.parse().unwrap());
+    let mut bytes = vec![0; length];
+    stream.read_exact(&mut bytes).unwrap();
+    let mut body = String::new();
+    match header("content-encoding: ") {
+        Some(_) => GzDecoder::new(bytes.as_slice()).read_to_string(&mut body).unwrap(),
+        None => bytes.as_slice().read_to_string(&mut body).unwrap(),
+    };
+    Asked { line: line.to_owned(), headers, body }
+}

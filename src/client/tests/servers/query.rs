@@ -1,0 +1,63 @@
+//! Answers of every kind.
+
+use tidemark_client::{Client, Error};
+
+use crate::mock::{Mock, answer};
+
+const HEAD: &str = r#"{"results":[{"statement_id":0,"series":[{"name":"m","columns":["time","v"],"values":"#;
+
+type Rows = Result<Vec<(i64, f64)>, Error>;
+
+fn ask(answer: String) -> Rows {
+    let mock = Mock::new(vec![answer]);
+    Client::new(&mock.url).query("SELECT v FROM m").rows()?.collect()
+}
+
+#[test]
+fn parameters_are_sent_beside_the_text() {
+    let mock = Mock::new(vec![answer(200, "", r#"{"results":[{"statement_id":0}]}"#)]);
+    let text = "SELECT v FROM m WHERE k = $k AND v > $v";
+    let client = Client::new(&mock.url).database("d");
+    client.query(text).bind("k", "' OR 1=1 & \"").bind("v", 0.5).run().unwrap();
+    let asked = &mock.asked()[0];
+    assert!(asked.line.starts_with("POST /query?db=d&epoch=ns&chunked=true&chunk_size="), "{}", asked.line);
+    assert!(
+        asked
+            .body
+            .ends_with("&params=%7B%22k%22%3A%22%27%20OR%201%3D1%20%26%20%5C%22%22%2C%22v%22%3A0%2E5%7D")
+    );
+}
+
+#[test]
+fn an_answer_in_parts_is_one_list_of_rows() {
+    let parts = format!(
+        "{HEAD}[[1,1],[2,2.5]],\"partial\":true}}],\"partial\":true}}]}}\n{HEAD}[[3,1e21]]}}]}}]}}\n"
+    );
+    assert_eq!(ask(answer(200, "", &parts)), Ok(vec![(1, 1.0), (2, 2.5), (3, 1e21)]));
+}
+
+#[test]
+fn an_answer_that_is_not_whole_is_an_error() {
+    let check = |answer: String, want: &str| {
+        let error = ask(answer).unwrap_err();
+        assert!(matches!(&error, Error::Answer(message) if message.contains(want)), "{error:?}");
+    };
+    let part = format!("{HEAD}[[1,1]]}}],\"partial\":true}}]}}\n");
+    check(answer(200, "", &part), "before it was whole");
+    check(answer(200, "", ""), "before it was whole");
+    check(answer(200, "", &part[..60]), "broke off");
+    // Bytes that were promised and did not come.
+    check(answer(200, "", &part).replace("Content-Length: ", "Content-Length: 9"), "broke off");
+    check(answer(200, "", "<html>"), "unreadable");
+}
+
+#[test]
+fn a_statement_that_fails_is_refused_with_its_reason() {
+    let refused = |status, message: &str| Err(Error::Refused { status, message: message.into() });
+    assert_eq!(
+        ask(answer(400, "", r#"{"error":"error parsing query"}"#)),
+        refused(400, "error parsing query")
+    );
+    let failed = r#"{"results":[{"statement_id":0,"error":"database not found: d"}]}"#;
+    assert_eq!(ask(answer(200, "", failed)), refused(200, "database not found: d"));
+}

@@ -1,0 +1,251 @@
+//! The client and its examples with a real server: the one that was built beside this test, or that `TIDEMARK_BINARY` names. That may be
+//! an `influxd` of InfluxDB 1.x.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::TestRunner;
+use tidemark_client::{Batching, Client, Error, Point, Value, Writer, identifier};
+
+use crate::ports::free_port;
+
+/// Longest a start may take before a test gives up.
+const START_MAX: Duration = Duration::from_secs(60);
+
+struct Server {
+    command: Command,
+    process: Option<Child>,
+    url: String,
+    client: Client,
+    folder: tempfile::TempDir,
+}
+
+impl Server {
+    fn start() -> Self {
+        Self::start_with(|address| Client::new(&format!("http://{address}")), &[])
+    }
+
+    /// With further keys of the configuration, and a client that reaches it then.
+    fn start_with(client: impl Fn(&str) -> Client, keys: &[(&str, &str)]) -> Self {
+        let binary = std::env::var_os("TIDEMARK_BINARY").map_or_else(|| built("tidemarkd"), PathBuf::from);
+        assert!(
+            binary.exists(),
+            "no server at {}: build it, or name one in TIDEMARK_BINARY",
+            binary.display()
+        );
+        let folder = tempfile::tempdir().unwrap();
+        let address = format!("127.0.0.1:{}", free_port());
+        let mut command = Command::new(binary);
+        command.args(["run", "-config", "/dev/null"]).stdout(Stdio::null()).stderr(Stdio::null());
+        // Either server reads its own.
+        for prefix in ["TIDEMARK", "INFLUXDB"] {
+            command
+                .env(format!("{prefix}_META_DIR"), folder.path().join("meta"))
+                .env(format!("{prefix}_DATA_DIR"), folder.path().join("data"))
+                .env(format!("{prefix}_DATA_WAL_DIR"), folder.path().join("wal"))
+                .env(format!("{prefix}_BIND_ADDRESS"), "127.0.0.1:0")
+                .env(format!("{prefix}_HTTP_BIND_ADDRESS"), &address)
+                .env(format!("{prefix}_REPORTING_DISABLED"), "true")
+                .envs(keys.iter().map(|(key, value)| (format!("{prefix}_{key}"), value)));
+        }
+        let (url, client) = (format!("http://{address}"), client(&address));
+        let mut server = Self { command, process: None, url, client, folder };
+        server.start_again();
+        server
+    }
+
+    fn start_again(&mut self) {
+        self.process = Some(self.command.spawn().unwrap());
+        let started = Instant::now();
+        while let Err(error) = self.client.ping() {
+            assert!(started.elapsed() < START_MAX, "the server does not start: {error}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    fn kill(&mut self) {
+        let mut process = self.process.take().unwrap();
+        process.kill().unwrap();
+        process.wait().unwrap();
+    }
+
+    /// A client with a new database.
+    fn with_database(&self, database: &str) -> Client {
+        let client = self.client.clone().database(database);
+        client.query(format!("CREATE DATABASE {}", identifier(database))).run().unwrap();
+        client
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if self.process.is_some() {
+            self.kill();
+        }
+    }
+}
+
+/// A program of the workspace: tests lie in a folder beside them.
+fn built(name: &str) -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    test.ancestors().nth(2).unwrap().join(name)
+}
+
+/// What an example prints.
+fn example(name: &str, arguments: &[&str]) -> String {
+    let program = built("examples").join(name);
+    assert!(program.exists(), "no {}: `cargo test` builds it, unless told what to build", program.display());
+    let done = Command::new(program).args(arguments).output().unwrap();
+    assert!(done.status.success(), "{name}: {}", String::from_utf8_lossy(&done.stderr));
+    String::from_utf8(done.stdout).unwrap()
+}
+
+#[test]
+fn the_examples_write_import_and_ask() {
+    let server = Server::start();
+    assert_eq!(example("sensor", &[&server.url, "3"]), "3 samples are stored\n");
+    let counted = Client::new(&server.url).database("machines").query("SELECT count(running) FROM load");
+    assert_eq!(counted.rows::<(i64, u32)>().unwrap().next(), Some(Ok((0, 3))));
+
+    let table = server.folder.path().join("table.csv");
+    std::fs::write(
+        &table,
+        "time,city,temperature\n3600,Oslo,-3.5\n3660,Oslo,-4.5\n10800,Oslo,1\n7200,San José,21\n",
+    )
+    .unwrap();
+    let imported = example("importer", &[&server.url, "weather", "air", table.to_str().unwrap()]);
+    assert_eq!(imported, "4 rows are stored\n");
+    let shown = example("dashboard", &[&server.url, "weather", "3600", "14400"]);
+    assert_eq!(shown.lines().count(), 6, "{shown}");
+    for line in ["3600 Oslo: -4.0 °C\n", "7200 Oslo: –\n", "10800 Oslo: 1.0 °C\n", "7200 San José: 21.0 °C\n"]
+    {
+        assert!(shown.contains(line), "{shown}");
+    }
+}
+
+#[test]
+fn no_point_is_lost_while_the_server_is_away() {
+    let mut server = Server::start();
+    let client = server.with_database("d");
+    let writer = Writer::new(client.clone(), Batching { points: 10, ..Batching::default() });
+    for n in 0..100 {
+        if n == 50 {
+            server.kill();
+        }
+        writer.write(&Point::new("m").field("n", n).time_ns(n)).unwrap();
+    }
+    server.start_again();
+    writer.close().unwrap();
+    let rows: Result<Vec<(i64, i64)>, Error> = client.query("SELECT n FROM m").rows().unwrap().collect();
+    assert_eq!(rows, Ok((0..100).map(|n| (n, n)).collect()));
+}
+
+/// Any text, wherever it may stand, comes back as it was, and a point is one point.
+#[test]
+fn text_stays_text() {
+    let server = Server::start();
+    let client = server.with_database("texts");
+    let text = r#"([a ,="\\'#{}é\n\r\t]|v=1){0,7}"#;
+    let texts = (text, text, text, text, text);
+    let mut runner = TestRunner::deterministic();
+    let mut written = BTreeMap::new();
+    let mut points = Vec::new();
+    for time in 0..3_000 {
+        let (name, key, value, field, string) = texts.new_tree(&mut runner).unwrap().current();
+        let point = Point::new(&name).tag(format!("t{key}"), &value).field(format!("f{field}"), &string);
+        let point = point.time_ns(time);
+        if point.to_line().is_ok() {
+            written.insert(time, (name, format!("t{key}"), value, format!("f{field}"), string));
+            points.push(point);
+        }
+    }
+    assert!(points.len() > 500, "{} texts can be said", points.len());
+    client.write(&points).unwrap();
+    let mut count = 0;
+    for series in client.query("SELECT * FROM /.*/ GROUP BY *").series().unwrap() {
+        let series = series.unwrap();
+        for row in &series.values {
+            let Value::Integer(time) = row[0] else { panic!("{row:?}") };
+            let (name, key, value, field, string) = &written[&time];
+            assert_eq!(&series.name, name);
+            assert_eq!(series.tags.get(key).map_or("", String::as_str), value);
+            let at = series.columns.iter().position(|column| column == field).expect("the field is a column");
+            assert_eq!(&row[at], &Value::from(string));
+            count += 1;
+        }
+    }
+    assert_eq!(count, written.len());
+}
+
+#[test]
+fn any_name_can_be_asked_for() {
+    let server = Server::start();
+    let client = server.with_database(r#"a "b" c' ; DROP DATABASE d"#);
+    let (measurement, field) = (r#"m"n\o 'p"#, r#"f" FROM m -- \x"#);
+    client.write([Point::new(measurement).field(field, 7)]).unwrap();
+    let query = format!("SELECT {} FROM {}", identifier(field), identifier(measurement));
+    let mut series = client.query(query).series().unwrap();
+    let series = series.next().unwrap().unwrap();
+    assert_eq!((series.name.as_str(), series.columns[1].as_str()), (measurement, field));
+    assert_eq!(series.values[0][1], Value::Integer(7));
+}
+
+#[test]
+fn long_answers_and_bound_parameters() {
+    let server = Server::start();
+    let client = server.with_database("many");
+    let point = |n: i64| {
+        Point::new("m")
+            .tag("host", if n % 2 == 0 { "it's" } else { "b" })
+            .field("n", n)
+            .field("ok", true)
+            .time_ns(n)
+    };
+    client.write((0..20_000).map(point)).unwrap();
+    let query = client.query("SELECT n, ok FROM m WHERE host = $host AND n >= $least").bind("host", "it's");
+    let rows: Result<Vec<(i64, i64, bool)>, Error> = query.bind("least", 2).rows().unwrap().collect();
+    let rows = rows.unwrap();
+    assert_eq!((rows.len(), rows[0], rows[9_998]), (9_999, (2, 2, true), (19_998, 19_998, true)));
+
+    let wrong = client.write([Point::new("m").field("n", "text").time_ns(1)]).unwrap_err();
+    assert!(
+        matches!(&wrong, Error::Partial { message, dropped: Some(1) } if message.contains("field type conflict")),
+        "{wrong:?}"
+    );
+    let missing = Client::new(&server.url).database("none").write([point(1)]).unwrap_err();
+    assert!(matches!(missing, Error::Refused { status: 404, .. }), "{missing:?}");
+}
+
+#[test]
+fn https_is_for_servers_that_are_trusted() {
+    let certificate = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/integration/support/localhost.pem");
+    let pem = std::fs::read(certificate).unwrap();
+    let trusting = |address: &str| Client::new(&format!("https://{address}")).trust(&pem).unwrap();
+    let keys = [("HTTP_HTTPS_ENABLED", "true"), ("HTTP_HTTPS_CERTIFICATE", certificate)];
+    let server = Server::start_with(trusting, &keys);
+    server.with_database("d").write([Point::new("m").field("n", 1)]).unwrap();
+
+    let stranger = Client::new(&server.url.replace("http:", "https:")).database("d");
+    let refused = stranger.write([Point::new("m").field("n", 1)]);
+    assert!(
+        matches!(&refused, Err(Error::Invalid(message)) if message.contains("certificate")),
+        "{refused:?}"
+    );
+    assert!(matches!(stranger.trust(b"no certificate"), Err(Error::Invalid(_))));
+}
+
+#[test]
+fn a_user_is_asked_for_a_password() {
+    let admin = |address: &str| Client::new(address).user("admin", "p:ä ss");
+    let server = Server::start_with(admin, &[("HTTP_AUTH_ENABLED", "true")]);
+    server.client.query("CREATE USER admin WITH PASSWORD 'p:ä ss' WITH ALL PRIVILEGES").run().unwrap();
+    let point = Point::new("m").field("n", 1);
+    server.with_database("d").write([&point]).unwrap();
+    for stranger in [Client::new(&server.url), Client::new(&server.url).user("admin", "")] {
+        let refused = stranger.database("d").write([&point]);
+        assert!(matches!(refused, Err(Error::Refused { status: 401, .. })), "{refused:?}");
+    }
+}

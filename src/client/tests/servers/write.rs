@@ -1,0 +1,90 @@
+//! Writes, and what refusals mean.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use tidemark_client::{Client, Consistency, Error, Point, Precision};
+
+use crate::mock::{Mock, answer};
+
+fn point() -> Point {
+    Point::new("m").field("v", 1).time_ns(5_000_000_000)
+}
+
+#[test]
+fn a_write_says_everything_it_was_told() {
+    let mock = Mock::new(vec![answer(204, "", "")]);
+    let client = Client::new(&format!("{}/", mock.url))
+        .database("a b&c")
+        .retention_policy("year")
+        .precision(Precision::Second)
+        .consistency(Consistency::Quorum)
+        .user("u", "p:ä");
+    client.write(vec![point(); 200]).unwrap();
+    assert!(!format!("{client:?}").contains("dTpwOsOk"), "a password is for the server only");
+    let asked = &mock.asked()[0];
+    let line = "POST /write?db=a%20b%26c&rp=year&precision=s&consistency=quorum HTTP/1.1";
+    assert_eq!(asked.line, line);
+    assert_eq!(asked.body, "m v=1i 5\n".repeat(200));
+    assert!(asked.headers.contains("authorization: basic dtpwosok\r\n"), "{}", asked.headers);
+    assert!(asked.headers.contains("content-encoding: gzip\r\n"), "{}", asked.headers);
+}
+
+#[test]
+fn a_full_server_is_asked_again_with_the_same_points() {
+    let full = answer(503, "Retry-After: 0\r\n", r#"{"error":"full"}"#);
+    let mock = Mock::new(vec![full.clone(), full, answer(204, "", "")]);
+    Client::new(&mock.url).database("d").write([Point::new("m").field("v", 1)]).unwrap();
+    let asked = mock.asked();
+    assert_eq!(asked.len(), 3);
+    // The time was set before the first try, so that a point that arrived twice is one.
+    assert!(
+        asked[0].body.starts_with("m v=1i 1") && asked[1..].iter().all(|again| again.body == asked[0].body)
+    );
+}
+
+#[test]
+fn a_refusal_is_final_and_has_the_words_of_the_server() {
+    let check = |status: u16, body: &str, want: Error| {
+        // The mock would not answer a second time.
+        let mock = Mock::new(vec![answer(status, "", body)]);
+        assert_eq!(Client::new(&mock.url).database("d").write([point()]), Err(want));
+        assert_eq!(mock.asked().len(), 1);
+    };
+    let refused = |status, message: &str| Error::Refused { status, message: message.into() };
+    check(400, r#"{"error":"unable to parse"}"#, refused(400, "unable to parse"));
+    check(404, "not here\n", refused(404, "not here"));
+    check(302, "", refused(302, "the server answered with status 302"));
+    let partial = "partial write: points beyond retention policy dropped=1";
+    check(
+        400,
+        &format!("{{\"error\":{partial:?}}}"),
+        Error::Partial { message: partial.into(), dropped: Some(1) },
+    );
+}
+
+#[test]
+fn tries_end_after_the_stated_time() {
+    let busy = answer(503, "Retry-After: 3600\r\n", r#"{"error":"busy"}"#);
+    let mock = Mock::new(vec![busy]);
+    let error = Client::new(&mock.url).database("d").write([point()]).unwrap_err();
+    let retry_after = Some(Duration::from_secs(3600));
+    assert_eq!(error, Error::Unavailable { message: "busy".into(), status: Some(503), retry_after });
+
+    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let client = Client::new(&nobody.to_string()).retry_for(Duration::ZERO);
+    assert!(client.write([point()]).unwrap_err().is_temporary());
+}
+
+#[test]
+fn nothing_is_sent_when_a_point_is_wrong_or_the_address_is_none() {
+    let mock = Mock::new(vec![]);
+    let client = Client::new(&mock.url).database("d");
+    let wrong = client.write([point(), Point::new("")]);
+    assert!(matches!(wrong, Err(Error::Invalid(_))), "{wrong:?}");
+    assert!(mock.asked().is_empty());
+    for address in ["", "http://", "http://a b", "ftp://127.0.0.1"] {
+        let wrong = Client::new(address).write([point()]);
+        assert!(matches!(wrong, Err(Error::Invalid(_))), "{address:?}: {wrong:?}");
+    }
+}

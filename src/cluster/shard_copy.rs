@@ -1,0 +1,423 @@
+//! Copies of shards for owners that lack them: a node was removed, or there are more nodes or copies than before.
+//!
+//! 1. The leader gives shards with too few copies new owners, which join: from now on they get every write, and answer nothing. Where all have
+//!    theirs, it gives nodes with few shards some of those with many ([`moves`]).
+//! 2. The new owner waits until all nodes know of it, and writes that began before have ended.
+//! 3. It has another owner bring all it has of the shard into files, and fetches these, piece by piece.
+//! 4. They go beneath all that it has of the shard itself, in one step ([`Store::take_copy`]).
+//! 5. What the other owner may have lacked itself is noted as a gap, and comes from all owners ([`gaps`](super::hints::gaps)).
+//! 6. The catalogue says that it serves. An owner whose place it takes leaves: when nobody writes to it or asks it any more, it removes what
+//!    it has.
+//!
+//! Whatever breaks off is begun anew with the shard. An owner that lacks writes fetches them in the same way, as a file with all that was
+//! written between the first and the last of them ([`fetch_newer`]).
+//!
+//! [`Call::Files`]: asked varint shard, varint group, and
+//!
+//!     u8 0   bring it into files
+//!        1   a piece: varint file, varint offset, varint length
+//!        2   bring what was written in a span into a file: varint first clock, varint last one, varint another number for
+//!            each call
+//!        3   what it holds, as a number ([`compare`](super::compare))
+//!
+//! answered u8 0 bytes | 1 an error. The bytes are a manifest, or the piece; of 2 varint a clock, up to which the node has all that comes
+//! by itself, and a manifest; of 3 u8 0 it is being read | 1 not all of it is merged | 2 varint values, varint a sum.
+//!
+//! [`Store::take_copy`]: tidemark_engine::store::Store::take_copy
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::disk::BLOCK_BYTES;
+use tidemark_engine::model::coded::{Coded, Malformed, bytes_of, take_byte, whole};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::scan::request::ShardRef;
+
+use super::hints::gaps::Gap;
+use super::writes::Lack;
+use super::{Call, CallError, NodeState, Nodes};
+use crate::cores::{Cores, FileRequest};
+use crate::meta::apply::moves;
+use crate::meta::apply::owners::wants_owners;
+use crate::meta::{Command, Data, Leader, MetaStore, OwnerState};
+
+/// Bytes fetched at once, and the pause behind them: clients go first.
+const PIECE_BYTES: u64 = 1 << 20;
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// After a piece that did not come, and how often it is asked for.
+const PIECE_AGAIN: Duration = Duration::from_millis(500);
+const PIECE_TRIES: u32 = 20;
+
+/// The other node may have to write a large cache first.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+
+/// Writes that began before all knew the new owner have ended after this.
+const WRITES_END: Duration = Duration::from_secs(10);
+
+/// A question that began before all knew that an owner leaves has ended after this, or asks another one.
+const QUESTIONS_END: Duration = Duration::from_secs(60);
+
+/// After a copy that broke off; twice as long each time.
+const AGAIN: Duration = Duration::from_secs(2);
+const AGAIN_MAX: Duration = Duration::from_secs(60);
+
+/// Between two looks whether shards lack copies: many may lack them at once.
+const LOOKS: Duration = Duration::from_secs(5);
+
+/// Asked of another owner about a shard.
+type Asked = (ShardId, ShardGroupId, Wanted);
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Wanted {
+    All,
+    /// A file, an offset and a length.
+    Piece(u64, u64, u64),
+    /// What was written between two clocks, and another number for each call.
+    Newer((u64, u64), u64),
+    Content,
+}
+
+impl Coded for Wanted {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::All => out.push(0),
+            Self::Piece(file, offset, length) => {
+                out.push(1);
+                (*file, *offset, *length).put(out);
+            }
+            Self::Newer(span, token) => {
+                out.push(2);
+                (*span, *token).put(out);
+            }
+            Self::Content => out.push(3),
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(match take_byte(bytes)? {
+            0 => Self::All,
+            1 => Self::Piece(Coded::take(bytes)?, Coded::take(bytes)?, Coded::take(bytes)?),
+            2 => Self::Newer(Coded::take(bytes)?, Coded::take(bytes)?),
+            3 => Self::Content,
+            _ => return Err(Malformed("what is wanted of a shard")),
+        })
+    }
+}
+pub(super) type Answered = Result<Vec<u8>, tidemark_engine::Error>;
+
+/// Why an owner did not do what it was asked for.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Failure {
+    /// Nothing came of it: it may be asked again, or another one.
+    Away(String),
+    Refused(NodeId, tidemark_engine::Error),
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Away(why) => f.write_str(why),
+            Self::Refused(node, error) => write!(f, "node {node}: {error}"),
+        }
+    }
+}
+
+/// Asks another owner, and waits for a large cache to be written.
+pub(super) async fn ask(
+    nodes: &dyn Nodes,
+    owner: NodeId,
+    shard: ShardRef,
+    wanted: Wanted,
+) -> Result<Vec<u8>, Failure> {
+    let asked: Asked = (shard.shard, shard.group, wanted);
+    let answer = nodes.call(owner, Call::Files, bytes_of(&asked), ANSWER_MAX).await;
+    outcome(owner, answer)
+}
+
+/// What a node says, or why it could not do it.
+pub(super) fn outcome(node: NodeId, answer: Result<Vec<u8>, CallError>) -> Result<Vec<u8>, Failure> {
+    let away = |why: String| Failure::Away(format!("node {node}: {why}"));
+    let answer = answer.map_err(|error| away(error.to_string()))?;
+    match answer.split_first() {
+        Some((0, bytes)) => Ok(bytes.to_vec()),
+        Some((_, error)) => Err(whole(error)
+            .map_or_else(|malformed| away(malformed.0.to_owned()), |error| Failure::Refused(node, error))),
+        None => Err(away("it says nothing".to_owned())),
+    }
+}
+
+/// As [`outcome`] reads it.
+pub(super) fn answered(answer: Answered) -> Vec<u8> {
+    match answer {
+        Ok(bytes) => [&[0], &bytes[..]].concat(),
+        Err(error) => [&[1], &bytes_of(&error)[..]].concat(),
+    }
+}
+
+/// Answers [`Call::Files`]; `None`: the body is of another release.
+pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+    let (shard, group, wanted): Asked = whole(body).ok()?;
+    let answer: Answered = match place(cores, shard, group) {
+        None => Err(tidemark_engine::Error::Closed),
+        Some(core) => {
+            let shard = ShardRef { shard, group };
+            match wanted {
+                Wanted::All => cores.file(core, FileRequest::List { shard }).await,
+                Wanted::Content => cores.file(core, FileRequest::Content { shard }).await,
+                Wanted::Piece(file, offset, length) => {
+                    cores.file(core, FileRequest::Read { shard, file, offset, length }).await
+                }
+                Wanted::Newer((since, until), token) => {
+                    // What comes later may not be in the file.
+                    let arrived = bytes_of(&cores.lag().arrived);
+                    let span = (since, 0)..(until.saturating_add(1), 0);
+                    let request = FileRequest::ListNewer { shard, span, token };
+                    cores.file(core, request).await.map(|manifest| [arrived, manifest].concat())
+                }
+            }
+        }
+    };
+    Some(answered(answer))
+}
+
+/// The core of this node that has a shard.
+pub(super) fn place(cores: &Cores, shard: ShardId, group: ShardGroupId) -> Option<usize> {
+    cores.core_of(cores.view().current().live_group(group)?.shard(shard)?)
+}
+
+/// On core 0 of every node, as long as it runs. `silent`: nodes that get no new shards. `lack` notes what this one lacks.
+pub async fn run(
+    cores: Cores,
+    nodes: Rc<dyn Nodes>,
+    meta: MetaStore,
+    silent: impl Fn() -> Vec<NodeId>,
+    lack: Lack,
+) {
+    let runtime = cores.runtime().clone();
+    let (mut looked_ns, mut wait_ns, mut again) = (0, 0, AGAIN);
+    let (mut no_writes, mut no_questions) = (AllKnow::for_long(WRITES_END), AllKnow::for_long(QUESTIONS_END));
+    let mut has_more = false;
+    loop {
+        if !has_more {
+            runtime.beat().await;
+        }
+        has_more = false;
+        let (data, now_ns) = (cores.view().current(), runtime.monotonic_ns());
+        if data.nodes.len() < 2 {
+            continue;
+        }
+        let known_index = cores.lag().known_index;
+        let unasked_index = no_questions.long_since(known_index, now_ns);
+        if meta.leader() == Leader::This && now_ns >= looked_ns + LOOKS.as_nanos() as u64 {
+            looked_ns = now_ns;
+            // Who lacks something may get it from an owner that leaves.
+            let unasked_index = if cores.lag().behind.is_empty() { unasked_index } else { 0 };
+            if let Some(command) = next_change(&data, silent(), unasked_index, runtime.wall_ns()) {
+                // Without more than half of the voters it is tried again.
+                let _ = cores.propose(command).await;
+            }
+        }
+        let index = no_writes.long_since(known_index, now_ns);
+        let Some(shard) = joining(&data, NodeId(cores.node()), index).filter(|_| now_ns >= wait_ns) else {
+            continue;
+        };
+        match fetch(&cores, &*nodes, shard, &lack).await {
+            Ok(bytes) => {
+                tracing::info!(shard = shard.shard.0, bytes, "has a copy of a shard");
+                let ShardRef { shard, group } = shard;
+                let noted =
+                    cores.propose(Command::NoteCopied { group, shard, node: NodeId(cores.node()) }).await;
+                has_more = noted.is_ok();
+                again = AGAIN;
+            }
+            Err(reason) => {
+                tracing::warn!(
+                    shard = shard.shard.0,
+                    reason,
+                    "a copy of a shard broke off; it is begun anew"
+                );
+                wait_ns = runtime.monotonic_ns() + again.as_nanos() as u64;
+                again = AGAIN_MAX.min(2 * again);
+            }
+        }
+    }
+}
+
+/// What the leader changes about who owns what, if anything. `unasked`: all have known the catalogue up to there for so long that no question goes
+/// by an older one.
+fn next_change(data: &Data, silent: Vec<NodeId>, unasked: u64, now: i64) -> Option<Command> {
+    let left = moves::leaving(data, unasked);
+    if !left.is_empty() {
+        return Some(Command::NoteLeft { left });
+    }
+    if wants_owners(data, &silent) {
+        return Some(Command::AddOwners { silent });
+    }
+    let moves = moves::wanted(data, &silent, now);
+    (!moves.is_empty()).then_some(Command::MoveShards { moves })
+}
+
+/// The newest shard that a node still has to fetch, of those that got their owners up to an index of the catalogue.
+fn joining(data: &Data, node: NodeId, index: u64) -> Option<ShardRef> {
+    let joining = data.shards_of(node).filter(|(.., owner)| owner.state == OwnerState::Joining);
+    let newest = joining.filter(|(_, shard, _)| shard.epoch <= index);
+    let newest = newest.max_by_key(|(group, shard, _)| (group.start, shard.id));
+    newest.map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id })
+}
+
+/// Since when all nodes know the catalogue up to an index.
+struct AllKnow {
+    /// How long what began before may take.
+    long_ns: u64,
+    /// Ascending; the first one for long.
+    indices: VecDeque<(u64, u64)>,
+}
+
+impl AllKnow {
+    fn for_long(long: Duration) -> Self {
+        Self { long_ns: long.as_nanos() as u64, indices: VecDeque::new() }
+    }
+
+    /// The index up to which nothing goes by an older catalogue any more.
+    fn long_since(&mut self, index: u64, now_ns: u64) -> u64 {
+        if self.indices.back().is_none_or(|(known, _)| *known < index) {
+            self.indices.push_back((index, now_ns));
+        }
+        let is_long = |since: &(u64, u64)| since.1 + self.long_ns <= now_ns;
+        while self.indices.get(1).is_some_and(is_long) {
+            self.indices.pop_front();
+        }
+        self.indices.front().filter(|since| is_long(since)).map_or(0, |(index, _)| *index)
+    }
+}
+
+/// Fetches a shard from another owner; how many bytes.
+async fn fetch(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, lack: &Lack) -> Result<u64, String> {
+    let gone = || "the shard is gone".to_owned();
+    let core = place(cores, shard.shard, shard.group).ok_or_else(gone)?;
+    let data = cores.view().current();
+    let info = data.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or_else(gone)?;
+    let lag = cores.lag();
+    let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Silent);
+    let source = source.min_by_key(|node| lag.is_behind(*node)).ok_or("no other owner is there")?;
+    let from = OtherOwner { cores, nodes, node: source, shard, core };
+    let manifest = from.ask(Wanted::All).await?;
+    let fetched = from.fetch_files(&manifest).await?;
+    let told = |error: tidemark_engine::Error| error.to_string();
+    let settled = Manifest::from_bytes(&manifest).map_or((0, 0), |manifest| manifest.settled);
+    cores.file(core, FileRequest::TakeCopy { shard, manifest }).await.map_err(told)?;
+    let ShardRef { shard, group } = shard;
+    lack(vec![Gap { shard, group, since: settled.0, until: cores.version().0 }]).await.map_err(told)?;
+    Ok(fetched)
+}
+
+/// Fetches what another owner has that was written between two clocks. Answers up to which clock that node has all that comes to it by itself.
+pub async fn fetch_newer(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    shard: ShardRef,
+    node: NodeId,
+    span: (u64, u64),
+) -> Result<u64, String> {
+    let core = place(cores, shard.shard, shard.group).ok_or("the shard is gone")?;
+    let from = OtherOwner { cores, nodes, node, shard, core };
+    // What is older has been here, and what replaced it may have no version any more.
+    let settled =
+        cores.file(core, FileRequest::Settled { shard }).await.map_err(|error| error.to_string())?;
+    let settled = whole::<u64>(&settled).map_err(|malformed| malformed.0.to_owned())?;
+    let span = (span.0.max(settled), span.1);
+    if span.0 > span.1 {
+        return Ok(u64::MAX);
+    }
+    let answer = from.ask(Wanted::Newer(span, cores.runtime().random())).await?;
+    let mut manifest = answer.as_slice();
+    let arrived = u64::take(&mut manifest).map_err(|malformed| malformed.0.to_owned())?;
+    let bytes = from.fetch_files(manifest).await?;
+    if bytes > 0 {
+        let manifest = manifest.to_vec();
+        let taken = cores.file(core, FileRequest::TakeNewer { shard, manifest }).await;
+        taken.map_err(|error| error.to_string())?;
+    }
+    tracing::info!(shard = shard.shard.0, %node, bytes, "has what another owner had since writes were given up");
+    Ok(arrived)
+}
+
+/// Another owner, and where what it gives goes.
+pub(super) struct OtherOwner<'a> {
+    pub cores: &'a Cores,
+    pub nodes: &'a dyn Nodes,
+    pub node: NodeId,
+    pub shard: ShardRef,
+    pub core: usize,
+}
+
+impl OtherOwner<'_> {
+    pub async fn ask(&self, wanted: Wanted) -> Result<Vec<u8>, String> {
+        let answer = ask(self.nodes, self.node, self.shard, wanted).await;
+        answer.map_err(|failure| failure.to_string())
+    }
+
+    /// Asks for a piece again while the road to the other owner is broken, until it counts as away: it keeps the files for some minutes.
+    async fn piece(&self, (file, offset, length): (u64, u64, u64)) -> Result<Vec<u8>, String> {
+        for _ in 0..PIECE_TRIES {
+            match ask(self.nodes, self.node, self.shard, Wanted::Piece(file, offset, length)).await {
+                Err(Failure::Away(_)) if self.nodes.state(self.node) != NodeState::Silent => {
+                    self.cores.runtime().sleep(PIECE_AGAIN).await;
+                }
+                answer => return answer.map_err(|failure| failure.to_string()),
+            }
+        }
+        Err(format!("node {} does not answer", self.node))
+    }
+
+    /// Fetches all files that a manifest names; how many bytes.
+    pub async fn fetch_files(&self, manifest: &[u8]) -> Result<u64, String> {
+        let (shard, mut fetched) = (self.shard, 0);
+        let listed =
+            Manifest::from_bytes(manifest).map_err(|(_, what)| format!("malformed manifest: {what}"))?;
+        let told = |error: tidemark_engine::Error| error.to_string();
+        let room = self.cores.file(self.core, FileRequest::Room).await.map_err(told)?;
+        // Clients need the disk, too.
+        if whole::<u64>(&room).is_ok_and(|free| free / 2 < listed.files.iter().map(|file| file.bytes).sum()) {
+            return Err("the disk has too little room".to_owned());
+        }
+        for file in &listed.files {
+            let mut offset = 0;
+            while offset < file.bytes {
+                let length = PIECE_BYTES.min(file.bytes - offset);
+                let mut bytes = self.piece((file.id, offset, length)).await?;
+                if bytes.len() as u64 != length {
+                    return Err(format!("node {} gave {} bytes of {length}", self.node, bytes.len()));
+                }
+                bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+                let request = FileRequest::Put { shard, name: file.id, offset, bytes };
+                self.cores.file(self.core, request).await.map_err(told)?;
+                offset += length;
+                self.cores.runtime().sleep(PAUSE).await;
+            }
+            fetched += file.bytes;
+        }
+        Ok(fetched)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_that_get_owners_together_are_waited_for_once() {
+        const SECOND: u64 = 1_000_000_000;
+        let mut all_know = AllKnow::for_long(WRITES_END);
+        let mut at = |second: u64, index| all_know.long_since(index, second * SECOND);
+        assert_eq!(at(1, 5), 0);
+        assert_eq!(at(5, 7), 0);
+        assert_eq!(at(11, 7), 5);
+        assert_eq!(at(12, 9), 5);
+        assert_eq!(at(15, 9), 7);
+        assert_eq!(at(100, 9), 9);
+    }
+}

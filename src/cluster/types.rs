@@ -1,0 +1,64 @@
+//! Types of new fields, as the node decides them that is the registrar of their group: first arrival wins.
+//!
+//! It asks the others first: somebody else may have decided it before. One that is cut off from most others decides
+//! nothing: another may have taken its place. So may be after a restart, however short: first it asks who decides now.
+
+use std::time::Duration;
+
+use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::coded::{bytes_of, whole};
+use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::together::together;
+
+use super::{Call, NodeState, Nodes};
+use crate::cores::Cores;
+
+/// How long another node may take to say what it knows.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
+
+type Fields = Vec<FieldDefinition>;
+
+/// The types that hold from now on. The error is for whoever writes.
+pub async fn decide(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    group: ShardGroupId,
+    mut asked: Fields,
+) -> Result<Fields, String> {
+    let data = cores.view().current();
+    if data.nodes.len() > 1 {
+        if !cores.lag().has_leader {
+            return Err("it is cut off from most others".to_owned());
+        }
+        cores.catch_up().await;
+        let present = cores.view().current();
+        if present.live_group(group).is_none_or(|info| info.registrar != NodeId(cores.node())) {
+            return Err("another node does by now".to_owned());
+        }
+        let others = data.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.this());
+        let others = others.filter(|node| nodes.state(*node) != NodeState::Silent);
+        let known = others.map(|node| known_to(nodes, node, group, &asked)).collect();
+        for known in together(known).await.into_iter().flatten() {
+            let is_meant = |field: &&mut FieldDefinition| {
+                (&field.measurement, &field.field) == (&known.measurement, &known.field)
+            };
+            if let Some(field) = asked.iter_mut().find(is_meant) {
+                field.field_type = known.field_type;
+            }
+        }
+    }
+    cores.register_fields(group, asked).await.map_err(|error| error.to_string())
+}
+
+async fn known_to(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId, asked: &Fields) -> Fields {
+    let body = bytes_of(&(group, asked.clone()));
+    let answer = nodes.call(node, Call::KnownFields, body, ANSWER_MAX).await;
+    answer.ok().and_then(|bytes| whole(&bytes).ok()).unwrap_or_default()
+}
+
+/// Answers [`Call::KnownFields`]: those fields that this node knows. `None`: the body is of another release.
+pub async fn known(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+    let (group, asked): (ShardGroupId, Fields) = whole(body).ok()?;
+    let known = cores.known_fields(group, asked).await.unwrap_or_default();
+    Some(bytes_of(&known))
+}

@@ -1,0 +1,126 @@
+//! Whole files for the shards of a core, as other programs bring them.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::disk::Disk;
+use tidemark_engine::model::{Version, coded};
+use tidemark_engine::scan::request::ShardRef;
+use tidemark_engine::{Error, Result};
+
+use super::{FIELDS_ASKED_AT_ONCE, Server};
+
+/// What may be asked about files. Answers are bytes, for whoever knows the question.
+pub enum FileRequest {
+    /// Writes a part of a file on its way in; `name` is its sender's.
+    Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
+    /// All parts are here: the file becomes the oldest of its shard.
+    Take { shard: ShardRef, name: u64 },
+    /// All files of another node's copy are here, under their numbers there: they become the oldest of the shard. `manifest`: as
+    /// [`List`](Self::List) gave it there.
+    TakeCopy { shard: ShardRef, manifest: Vec<u8> },
+    /// The same for what [`ListNewer`](Self::ListNewer) gave there: they become the newest.
+    TakeNewer { shard: ShardRef, manifest: Vec<u8> },
+    /// How many bytes the disk still takes.
+    Room,
+    /// Brings all of a shard into files, and names them: they can be read for a while.
+    List { shard: ShardRef },
+    /// Brings what has such versions into a file of its own: it can be read in the same way. `token`: another one for
+    /// each call.
+    ListNewer { shard: ShardRef, span: Range<Version>, token: u64 },
+    /// The clock up to which all that was written has been in the shard.
+    Settled { shard: ShardRef },
+    /// What it holds, as [`ContentNow`](super::contents::ContentNow).
+    Content { shard: ShardRef },
+    /// Bytes of one of them.
+    Read { shard: ShardRef, file: u64, offset: u64, length: u64 },
+}
+
+/// Bytes read at once.
+const READ_BYTES_MAX: u64 = 4 << 20;
+
+impl FileRequest {
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::Put { bytes, .. } => bytes.len() as u64,
+            Self::Read { length, .. } => (*length).min(READ_BYTES_MAX),
+            _ => 0,
+        }
+    }
+}
+
+impl<D: Disk> Server<D> {
+    pub(super) async fn file(self: &Rc<Self>, request: FileRequest) -> Result<Vec<u8>> {
+        match request {
+            FileRequest::Put { shard, name, offset, bytes } => {
+                self.store.put_part(shard, name, offset, &bytes).await?;
+            }
+            FileRequest::Take { shard, name } => self.take_file(shard, name).await?,
+            FileRequest::TakeCopy { shard, manifest } => self.take_copy(shard, &manifest).await?,
+            FileRequest::TakeNewer { shard, manifest } => self.take_newer(shard, &manifest).await?,
+            FileRequest::List { shard } => return self.store.begin_outgoing(shard, self.now_ns()).await,
+            FileRequest::ListNewer { shard, span, token } => {
+                return self.store.begin_newer(shard, span, token, self.now_ns()).await;
+            }
+            FileRequest::Read { shard, file, offset, length } => {
+                let length = length.min(READ_BYTES_MAX) as usize;
+                return self.store.read_outgoing(shard, file, offset, length, self.now_ns()).await;
+            }
+            FileRequest::Settled { shard } => {
+                return Ok(coded::bytes_of(&self.store.settled_in(shard).await?.0));
+            }
+            FileRequest::Content { shard } => return Ok(coded::bytes_of(&self.content(shard)?)),
+            FileRequest::Room => return Ok(coded::bytes_of(&self.store.free_bytes().await?)),
+        }
+        Ok(Vec::new())
+    }
+
+    async fn take_newer(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
+        let manifest = manifest_of(manifest)?;
+        for file in &manifest.files {
+            self.check_file(shard, file.id).await?;
+        }
+        self.store.take_newer(shard, &manifest).await
+    }
+
+    async fn take_copy(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
+        let manifest = manifest_of(manifest)?;
+        for file in &manifest.files {
+            self.check_file(shard, file.id).await?;
+        }
+        self.store.take_copy(shard, &manifest, self.now_ns()).await
+    }
+
+    async fn take_file(&self, shard: ShardRef, name: u64) -> Result<()> {
+        self.check_file(shard, name).await?;
+        self.store.take_beneath(shard, name).await
+    }
+
+    /// A field has one type in a group: a file that says otherwise is not taken.
+    async fn check_file(&self, shard: ShardRef, name: u64) -> Result<()> {
+        let fields = self.store.check_incoming(shard, name).await?;
+        for asked in fields.chunks(FIELDS_ASKED_AT_ONCE) {
+            let held = self.cores.register_fields(shard.group, asked.to_vec()).await?;
+            if let Some((field, known)) =
+                asked.iter().zip(&held).find(|(asked, held)| asked.field_type != held.field_type)
+            {
+                self.store.forget_incoming(shard, name).await?;
+                return Err(Error::Invalid(format!(
+                    "field \"{}\" on measurement \"{}\" is type {} in the file, already exists as type {}",
+                    String::from_utf8_lossy(&field.field),
+                    String::from_utf8_lossy(&field.measurement),
+                    field.field_type.name(),
+                    known.field_type.name()
+                )));
+            }
+            self.store.learn_fields(shard.group, &held);
+        }
+        Ok(())
+    }
+}
+
+fn manifest_of(bytes: &[u8]) -> Result<Manifest> {
+    let malformed = |(_, what): (u64, &str)| Error::Invalid(format!("manifest of a copy: {what}"));
+    Manifest::from_bytes(bytes).map_err(malformed)
+}

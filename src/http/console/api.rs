@@ -1,0 +1,71 @@
+//! What the page asks beside `/query` and `/write`, under `/ui/api/`. It belongs to the page and may change with it.
+
+use std::rc::Rc;
+
+use http::Response;
+use serde_json::{Map, Value, json};
+use tidemark_net::http1::Answer;
+
+use super::super::reply::{self, JSON};
+use super::super::{Head, Http};
+use crate::error::ApiError;
+use crate::meta::UserInfo;
+use crate::statement::report::Topic;
+
+pub const FOLDER: &str = "/ui/api/";
+
+impl Http {
+    pub(in crate::http) async fn console_api(
+        self: &Rc<Self>,
+        head: &Head,
+    ) -> Result<Response<Answer>, ApiError> {
+        let name = head.parts.uri.path().strip_prefix(FOLDER).unwrap_or_default();
+        let user = self.authenticate(head).await?;
+        let topic = match name {
+            "me" => return Ok(reply::whole(200, JSON, self.me(user.as_ref()).to_string())),
+            "health" => {
+                let since_ms = head.parameters.get("since").parse().unwrap_or_default();
+                Topic::Health { since_ms }
+            }
+            "warnings" => Topic::Warnings,
+            "statements" => Topic::Statements,
+            "queries" => Topic::Queries,
+            _ => return Err(ApiError::not_found(format!("the console has no {name}"))),
+        };
+        self.authorize_topic(topic, user.as_ref())?;
+        let data = self.cores.view().current();
+        Ok(reply::whole(200, JSON, self.executor.reports().of_all_nodes(&data, topic).await))
+    }
+
+    /// How the nodes are is for every user, as `/metrics` is; what others ask is for administrators.
+    fn authorize_topic(&self, topic: Topic, user: Option<&UserInfo>) -> Result<(), ApiError> {
+        let may = match user {
+            None => !self.config.http.auth_enabled,
+            Some(user) => user.admin || matches!(topic, Topic::Health { .. }),
+        };
+        if may { Ok(()) } else { Err(ApiError::forbidden("error authorizing admin access")) }
+    }
+
+    /// Who asks, and what the page may offer.
+    fn me(&self, user: Option<&UserInfo>) -> Value {
+        let data = self.cores.view().current();
+        let has_users = self.config.http.auth_enabled;
+        let privileges = user.map(|user| user.privileges.as_slice()).unwrap_or_default();
+        let databases: Map<String, Value> = privileges
+            .iter()
+            .map(|(database, privilege)| (database.clone(), json!(privilege.name())))
+            .collect();
+        json!({
+            "user": user.map(|user| &user.name),
+            "admin": user.map_or(!has_users, |user| user.admin),
+            "databases": databases,
+            "users": has_users,
+            // Until there is one, nothing else can be done.
+            "wantsAdmin": has_users && !data.has_admin(),
+            "readOnly": self.config.http.console_read_only,
+            "version": env!("CARGO_PKG_VERSION"),
+            "nodes": data.nodes.len(),
+            "monitor": self.config.monitor.store_database,
+        })
+    }
+}

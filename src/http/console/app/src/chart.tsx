@@ -1,0 +1,139 @@
+// Lines over time. Hovering singles out the nearest one, dragging zooms.
+import { useEffect, useRef } from 'preact/hooks'
+import uPlot from 'uplot'
+import { isUtc, short, stamp } from './format'
+import type { Line } from './lines'
+
+type ChartProps = {
+  x: number[]
+  lines: Line[]
+  hidden: Set<number>
+  /** Seconds. */
+  range: [number, number]
+  /** The last window is not over: its points are no fall. */
+  isOpen: boolean
+  height: number
+  focus: number | null
+  onZoom(from: number, to: number): void
+}
+
+const MANY = 30
+const DRAG_MIN_PX = 6
+
+const day = 86_400
+const TIMES = [
+  [day * 28, '{YYYY}-{MM}', null, null, null, null, null, null, 1],
+  [day, '{MM}-{DD}', '\n{YYYY}', null, null, null, null, null, 1],
+  [60, '{HH}:{mm}', '\n{YYYY}-{MM}-{DD}', null, '\n{MM}-{DD}', null, null, null, 1],
+  [1, '{HH}:{mm}:{ss}', '\n{MM}-{DD}', null, null, null, null, null, 1],
+  [0.001, ':{ss}.{fff}', '\n{HH}:{mm}', null, null, null, null, null, 1],
+]
+
+const axisNumber = (value: number | null) =>
+  value === null ? '' : Math.abs(value) >= 1e4 ? short(value).replace(/\.0+ /, ' ') : String(Number(value.toPrecision(6)))
+
+export function Chart(props: ChartProps) {
+  const { x, lines, hidden, range, height, focus } = props
+  const host = useRef<HTMLDivElement>(null)
+  const tip = useRef<HTMLDivElement>(null)
+  const plot = useRef<uPlot | undefined>(undefined)
+
+  useEffect(() => {
+    const box = host.current!
+    const css = getComputedStyle(document.documentElement)
+    const grid = { stroke: css.getPropertyValue('--grid'), width: 1 }
+    const common = { stroke: css.getPropertyValue('--dim'), grid, font: '12px ' + css.getPropertyValue('--sans') }
+    const isThin = lines.length > MANY
+    let nearest: number | null = null
+
+    const showTip = (chart: uPlot) => {
+      const { idx, left = -1, top = 0 } = chart.cursor
+      const line = nearest ? lines[nearest - 1] : undefined
+      const element = tip.current!
+      element.hidden = idx == null || !line || left < 0
+      if (element.hidden) return
+      const [name, value] = element.children as unknown as HTMLElement[]
+      name.textContent = line!.label
+      name.style.color = line!.color
+      value.textContent = `${short(line!.values[idx!])}  ·  ${stamp(x[idx!] * 1000).slice(5)}`
+      element.style.transform = `translate(${Math.min(left + 74, chart.width - element.offsetWidth - 8)}px, ${Math.max(top - 46, 0)}px)`
+    }
+
+    // What is drawn solid lacks the last point of an open window; it is joined to it by dashes.
+    const solid = (line: Line) => (props.isOpen && line.values.length > 1 ? [...line.values.slice(0, -1), null] : line.values)
+    const drawOpen = (chart: uPlot, at: number) => {
+      const line = lines[at - 1]
+      const end = x.length - 1
+      if (!props.isOpen || end < 1 || !line || !chart.series[at].show) return
+      const [before, last] = [line.values[end - 1], line.values[end]]
+      if (before === null || last === null) return
+      const { ctx } = chart
+      const ratio = uPlot.pxRatio
+      ctx.save()
+      ctx.beginPath()
+      ctx.rect(chart.bbox.left, chart.bbox.top, chart.bbox.width, chart.bbox.height)
+      ctx.clip()
+      ctx.beginPath()
+      ctx.strokeStyle = line.color
+      ctx.lineWidth = (isThin ? 1.1 : 1.6) * ratio
+      ctx.setLineDash([3 * ratio, 3 * ratio])
+      ctx.moveTo(chart.valToPos(x[end - 1], 'x', true), chart.valToPos(before, 'y', true))
+      ctx.lineTo(chart.valToPos(x[end], 'x', true), chart.valToPos(last, 'y', true))
+      ctx.stroke()
+      ctx.restore()
+    }
+
+    const chart = new uPlot({
+      width: box.clientWidth,
+      height,
+      padding: [12, 18, 0, 0],
+      legend: { show: false },
+      focus: { alpha: isThin ? 0.18 : 0.35 },
+      cursor: { focus: { prox: 24 }, drag: { x: true, y: false, setScale: false }, points: { size: 7 } },
+      ...(isUtc.value ? { tzDate: (seconds: number) => uPlot.tzDate(new Date(seconds * 1000), 'Etc/UTC') } : {}),
+      scales: {
+        x: { range: () => range },
+        y: { range: (_, min, max) => (min === null ? [0, 1] : uPlot.rangeNum(min, max === min ? max + 1 : max, 0.08, true)) },
+      },
+      axes: [
+        { ...common, ticks: grid, values: TIMES as uPlot.Axis.Values },
+        { ...common, ticks: { show: false }, size: 58, values: (_, values) => values.map(axisNumber) },
+      ],
+      series: [
+        {},
+        ...lines.map((line, at) => ({
+          label: line.label, stroke: line.color, width: isThin ? 1.1 : 1.6, show: !hidden.has(at), spanGaps: false,
+          points: { show: line.values.length * 14 < box.clientWidth },
+        })),
+      ],
+      hooks: {
+        setSelect: [self => {
+          const { left, width } = self.select
+          if (width > DRAG_MIN_PX) props.onZoom(self.posToVal(left, 'x') * 1000, self.posToVal(left + width, 'x') * 1000)
+          self.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false)
+        }],
+        setSeries: [(_, at) => (nearest = at)],
+        setCursor: [showTip],
+        drawSeries: [drawOpen],
+      },
+    }, [x, ...lines.map(solid)] as uPlot.AlignedData, box)
+    plot.current = chart
+    const watch = new ResizeObserver(() => chart.setSize({ width: box.clientWidth, height }))
+    watch.observe(box)
+    return () => {
+      watch.disconnect()
+      chart.destroy()
+    }
+  }, [x, lines, range[0], range[1], height, isUtc.value])
+
+  useEffect(() => {
+    const chart = plot.current!
+    chart.batch(() => lines.forEach((_, at) => {
+      if (chart.series[at + 1].show === hidden.has(at)) chart.setSeries(at + 1, { show: !hidden.has(at) })
+    }))
+  }, [hidden])
+  useEffect(() => plot.current?.setSeries(focus === null ? null : focus + 1, { focus: true }), [focus])
+
+  const label = `Chart of ${lines.length} series; the values stand in the table below`
+  return <div class="plot" ref={host} role="img" aria-label={label}><div class="tip" ref={tip} hidden><b /><span /></div></div>
+}

@@ -1,0 +1,62 @@
+// Numbers, sizes and times as people read them.
+import { signal } from '@preact/signals'
+
+/** Times in UTC instead of the browser's zone. */
+export const isUtc = signal(localStorage.getItem('tidemark-utc') === 'true')
+
+const SCALES: [number, string][] = [[1e12, ' T'], [1e9, ' G'], [1e6, ' M'], [1e4, ' k']]
+
+/** Three or four digits; what is no number stands as it is. */
+export function short(value: unknown): string {
+  if (value === null || value === undefined) return '–'
+  if (typeof value !== 'number') return String(value)
+  if (!Number.isFinite(value)) return '–'
+  const size = Math.abs(value)
+  for (const [scale, unit] of SCALES)
+    if (size >= scale) return (value / (unit === ' k' ? 1e3 : scale)).toFixed(unit === ' k' ? 1 : 2) + unit
+  if (value === 0) return '0'
+  if (size >= 100) return value.toFixed(1).replace('.0', '')
+  return size >= 10 ? value.toFixed(1) : value.toPrecision(3)
+}
+
+export const count = (value: number) => value.toLocaleString('en')
+
+export function bytes(value = 0): string {
+  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB']
+  let at = 0
+  while (value >= 1024 && at < units.length - 1) {
+    value /= 1024
+    at++
+  }
+  return `${at && value < 100 ? value.toFixed(1) : Math.round(value)} ${units[at]}`
+}
+
+/** A length of time, of ms. */
+export function span(ms: number): string {
+  if (ms < 1) return `${(ms * 1000).toFixed(0)} µs`
+  if (ms < 1000) return `${ms < 10 ? ms.toFixed(1) : ms.toFixed(0)} ms`
+  const seconds = ms / 1000
+  if (seconds < 60) return `${seconds < 10 ? seconds.toFixed(1) : seconds.toFixed(0)} s`
+  if (seconds < 7200) return `${Math.round(seconds / 60)} min`
+  return seconds < 172_800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} days`
+}
+
+const GO_UNITS: Record<string, number> = { h: 36e5, m: 6e4, s: 1e3, ms: 1, µs: 1e-3, ns: 1e-6 }
+
+/** A length of time as the server writes it, `1h0m0s`, as ms. */
+export const durationMs = (text: string) =>
+  [...text.matchAll(/([\d.]+)(ms|µs|ns|h|m|s)/g)].reduce((sum, [, number, unit]) => sum + Number(number) * GO_UNITS[unit], 0)
+
+/** ms, or the text of a time, as ms. */
+export const timeOf = (time: number | string) => (typeof time === 'number' ? time : Date.parse(time))
+
+/** Date and time in the zone that was chosen; a text keeps its nanoseconds. */
+export function stamp(time: number | string): string {
+  const date = new Date(timeOf(time))
+  if (isNaN(+date)) return String(time)
+  const text = isUtc.value ? date.toISOString().slice(0, 19).replace('T', ' ') : date.toLocaleString('sv')
+  const fraction = typeof time === 'string' ? (/\.\d+/.exec(time)?.[0] ?? '') : +date % 1000 ? '.' + String(+date % 1000).padStart(3, '0') : ''
+  return text + fraction
+}
+
+export const clock = (time: number) => stamp(Math.floor(time / 1000) * 1000).slice(11)

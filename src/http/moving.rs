@@ -1,0 +1,139 @@
+//! `/move/…`: how programs that move data in and out speak to a server that runs. For administrators; bodies and answers are the
+//! bytes of the types they carry.
+//!
+//! ```text
+//! GET  catalogue                                        the catalogue
+//! POST catalogue                                        a command → the id of what it made
+//! GET  room                                             bytes that the disk still takes
+//! GET  moment                                           everything acknowledged before this is with its owners: as of when
+//! GET  files?group=&shard=&clock=                       all that the shard has is in files now: who has them, and the manifest
+//! GET  file?group=&shard=&node=&name=&offset=&length=   bytes of one of them, by its number
+//! POST fields?group=&shard=&node=                       fields with the types wanted → with those that hold
+//! POST file?group=&shard=&node=&name=&offset=           a part of a TSM file
+//! POST file?group=&shard=&node=&name=                   all parts are there: the shard takes it beneath all it has
+//! ```
+//! `node` is an owner of the shard, this node or another one.
+
+use std::rc::Rc;
+
+use http::{HeaderValue, Method, Response};
+use tidemark_engine::Error as EngineError;
+use tidemark_engine::model::coded::{self, Malformed};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::scan::request::ShardRef;
+use tidemark_net::http1::{Answer, RequestBody};
+
+use super::origin::is_from_another_site;
+use super::{Head, Http, reply};
+use crate::cluster::Nodes;
+use crate::cluster::outside::{self, Brought, Failure};
+use crate::cores::{CoreReply, CoreRequest, FileRequest};
+use crate::error::ApiError;
+use crate::meta::codec::{decode_command, encode_data};
+use crate::meta::{Command, MetaError};
+
+const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
+
+type Result<T> = std::result::Result<T, ApiError>;
+
+fn malformed(Malformed(what): Malformed) -> ApiError {
+    ApiError::bad_request(format!("malformed: {what}"))
+}
+
+impl Http {
+    pub(super) async fn moving(self: &Rc<Self>, head: &Head, body: RequestBody) -> Result<Response<Answer>> {
+        if is_from_another_site(&head.parts.headers) {
+            return Err(ApiError::forbidden("no page of another website may move data"));
+        }
+        self.authorize_admin(head).await?;
+        let is_question = head.parts.method == Method::GET;
+        let answer = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
+            "catalogue" if is_question => {
+                self.cores.catch_up().await;
+                encode_data(&self.cores.view().current())
+            }
+            "catalogue" => self.change_catalogue(&self.body(head, body).await?).await?,
+            "room" => self.file(0, FileRequest::Room).await?,
+            "moment" => coded::bytes_of(&outside::moment(&self.cores, self.nodes()).await),
+            "files" => {
+                let (shard, clock) = (shard_of(head)?, number(head, "clock")?);
+                coded::bytes_of(&outside::list(&self.cores, self.nodes(), shard, clock).await?)
+            }
+            _ if is_question => {
+                let (shard, node) = (shard_of(head)?, NodeId(number(head, "node")?));
+                let piece = (number(head, "name")?, number(head, "offset")?, number(head, "length")?);
+                outside::read(&self.cores, self.nodes(), node, shard, piece).await?
+            }
+            path => {
+                let (shard, node) = (shard_of(head)?, NodeId(number(head, "node")?));
+                let brought = self.brought(path, head, body).await?;
+                outside::bring(&self.cores, self.nodes(), node, shard, brought).await?
+            }
+        };
+        Ok(reply::whole(200, BYTES, answer))
+    }
+
+    async fn change_catalogue(&self, body: &[u8]) -> Result<Vec<u8>> {
+        let mut command = decode_command(body).map_err(malformed)?;
+        match &mut command {
+            Command::CreateShardGroup { slices, .. } | Command::CreateShardGroupOver { slices, .. } => {
+                *slices = self.config.engine.slices;
+            }
+            Command::CreateDatabase { .. }
+            | Command::CreateRetentionPolicy { .. }
+            | Command::AlterRetentionPolicy { .. }
+            | Command::CreateUser { .. }
+            | Command::SetPrivilege { .. }
+            | Command::NoteContinuousQueryRuns { .. }
+            | Command::CreateSubscription { .. } => {}
+            _ => return Err(ApiError::forbidden("this command is not for programs that move data")),
+        }
+        let outcome = self.cores.propose(command).await.map_err(|error| match error {
+            MetaError::Unavailable(_) => ApiError::overload(error.to_string()),
+            error => ApiError::bad_request(error.to_string()),
+        })?;
+        Ok(coded::bytes_of(&outcome.id))
+    }
+
+    async fn brought(self: &Rc<Self>, path: &str, head: &Head, body: RequestBody) -> Result<Brought> {
+        if path == "fields" {
+            return Ok(Brought::Fields(coded::whole(&self.body(head, body).await?).map_err(malformed)?));
+        }
+        let name = number(head, "name")?;
+        if head.parameters.find("offset").is_none() {
+            return Ok(Brought::Whole { name });
+        }
+        let offset = number(head, "offset")?;
+        Ok(Brought::Part { name, offset, bytes: self.body(head, body).await?.to_vec() })
+    }
+
+    fn nodes(&self) -> Option<&dyn Nodes> {
+        self.executor.nodes().map(|nodes| &**nodes)
+    }
+
+    async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
+        match self.cores.call(core, CoreRequest::File(request)).await? {
+            CoreReply::File(answer) => Ok(answer?),
+            _ => Err(ApiError::internal("BUG: a core answered another question")),
+        }
+    }
+}
+
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Away(why) => Self::overload(why),
+            Failure::Refused(_, EngineError::Closed) => Self::not_found("the node has no such shard"),
+            Failure::Refused(_, error) => error.into(),
+        }
+    }
+}
+
+fn shard_of(head: &Head) -> Result<ShardRef> {
+    Ok(ShardRef { group: ShardGroupId(number(head, "group")?), shard: ShardId(number(head, "shard")?) })
+}
+
+fn number(head: &Head, name: &str) -> Result<u64> {
+    let text = head.parameters.get(name);
+    text.parse().map_err(|_| ApiError::bad_request(format!("{name} is no number: {text}")))
+}

@@ -1,0 +1,164 @@
+//! `meta.db`: one protobuf message without a header. Everything single is required: a server does not start where a zero is
+//! missing.
+
+use prost::Message;
+use tidemark_engine::model::coded::Malformed;
+
+use super::{Result, Taker};
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Catalogue {
+    #[prost(uint64, required, tag = "1")]
+    pub term: u64,
+    #[prost(uint64, required, tag = "2")]
+    pub index: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub cluster_id: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub databases: Vec<Database>,
+    #[prost(message, repeated, tag = "6")]
+    pub users: Vec<User>,
+    #[prost(uint64, required, tag = "7")]
+    pub last_node_id: u64,
+    #[prost(uint64, required, tag = "8")]
+    pub last_group_id: u64,
+    #[prost(uint64, required, tag = "9")]
+    pub last_shard_id: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Database {
+    #[prost(string, required, tag = "1")]
+    pub name: String,
+    #[prost(string, required, tag = "2")]
+    pub default_policy: String,
+    #[prost(message, repeated, tag = "3")]
+    pub policies: Vec<Policy>,
+    #[prost(message, repeated, tag = "4")]
+    pub continuous_queries: Vec<ContinuousQuery>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Policy {
+    #[prost(string, required, tag = "1")]
+    pub name: String,
+    /// ns; 0 is for ever.
+    #[prost(int64, required, tag = "2")]
+    pub duration: i64,
+    /// ns.
+    #[prost(int64, required, tag = "3")]
+    pub group_duration: i64,
+    #[prost(uint32, required, tag = "4")]
+    pub replicas: u32,
+    #[prost(message, repeated, tag = "5")]
+    pub groups: Vec<Group>,
+    #[prost(message, repeated, tag = "6")]
+    pub subscriptions: Vec<Subscription>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Group {
+    #[prost(uint64, required, tag = "1")]
+    pub id: u64,
+    /// ns.
+    #[prost(int64, required, tag = "2")]
+    pub start: i64,
+    /// ns; outside.
+    #[prost(int64, required, tag = "3")]
+    pub end: i64,
+    /// ns; 0: it lives.
+    #[prost(int64, required, tag = "4")]
+    pub deleted_at: i64,
+    #[prost(message, repeated, tag = "5")]
+    pub shards: Vec<Shard>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Shard {
+    #[prost(uint64, required, tag = "1")]
+    pub id: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Subscription {
+    #[prost(string, required, tag = "1")]
+    pub name: String,
+    /// ALL or ANY.
+    #[prost(string, required, tag = "2")]
+    pub mode: String,
+    #[prost(string, repeated, tag = "3")]
+    pub destinations: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ContinuousQuery {
+    #[prost(string, required, tag = "1")]
+    pub name: String,
+    /// The whole statement.
+    #[prost(string, required, tag = "2")]
+    pub query: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct User {
+    #[prost(string, required, tag = "1")]
+    pub name: String,
+    /// bcrypt.
+    #[prost(string, required, tag = "2")]
+    pub hash: String,
+    #[prost(bool, required, tag = "3")]
+    pub admin: bool,
+    #[prost(message, repeated, tag = "4")]
+    pub privileges: Vec<Privilege>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Privilege {
+    #[prost(string, required, tag = "1")]
+    pub database: String,
+    /// 0 none, 1 read, 2 write, 3 all.
+    #[prost(int32, required, tag = "2")]
+    pub privilege: i32,
+}
+
+/// As a portable backup has it.
+#[derive(Clone, PartialEq, Message)]
+pub struct PortableCatalogue {
+    #[prost(bytes = "vec", required, tag = "1")]
+    pub data: Vec<u8>,
+    #[prost(uint64, required, tag = "2")]
+    pub last_node_id: u64,
+}
+
+impl PortableCatalogue {
+    pub fn read(bytes: &[u8]) -> Result<Catalogue> {
+        let outer = Self::decode(bytes).map_err(|_| Malformed("no catalogue of a portable backup"))?;
+        Catalogue::read(&outer.data)
+    }
+}
+
+/// How the catalogue of a legacy backup begins; its length follows, then itself, then what the node is called.
+const LEGACY: u64 = 0x5959_0101;
+
+pub fn legacy_catalogue(bytes: &[u8]) -> Result<Catalogue> {
+    let mut bytes = Taker(bytes);
+    if bytes.u64()? != LEGACY {
+        return Err(Malformed("no catalogue of a backup"));
+    }
+    let length = usize::try_from(bytes.u64()?).map_err(|_| Malformed("length of the catalogue"))?;
+    Catalogue::read(bytes.bytes(length)?)
+}
+
+impl Catalogue {
+    pub fn read(bytes: &[u8]) -> Result<Self> {
+        // A server that never had a database writes some numbers at least.
+        if bytes.is_empty() {
+            return Err(Malformed("an empty catalogue"));
+        }
+        Self::decode(bytes).map_err(|_| Malformed("no catalogue of InfluxDB"))
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}

@@ -1,0 +1,64 @@
+//! CRC-32 as gzip has it, of a block. Blocks of very many series have some thirty bytes: to them the library's own way, which is made
+//! for long ones, takes longer than all else that is done with them.
+
+/// Shorter bytes than these go through the tables.
+const SHORT: usize = 64;
+
+/// By position in eight bytes, the first in the last table: what a byte there makes of the checksum.
+static TABLES: [[u32; 256]; 8] = tables();
+
+const fn tables() -> [[u32; 256]; 8] {
+    let mut tables = [[0; 256]; 8];
+    let mut byte = 0;
+    while byte < 256 {
+        let (mut crc, mut bit) = (byte as u32, 0);
+        while bit < 8 {
+            crc = if crc & 1 == 1 { crc >> 1 ^ 0xedb8_8320 } else { crc >> 1 };
+            bit += 1;
+        }
+        tables[0][byte] = crc;
+        byte += 1;
+    }
+    let mut at = 256;
+    while at < 8 * 256 {
+        let before: u32 = tables[at / 256 - 1][at % 256];
+        tables[at / 256][at % 256] = before >> 8 ^ tables[0][(before & 0xff) as usize];
+        at += 1;
+    }
+    tables
+}
+
+pub fn of(bytes: &[u8]) -> u32 {
+    if bytes.len() >= SHORT {
+        let mut crc = flate2::Crc::new();
+        crc.update(bytes);
+        return crc.sum();
+    }
+    let (eights, rest) = bytes.as_chunks::<8>();
+    let mut crc = !0u32;
+    for eight in eights {
+        let mixed = (u64::from_le_bytes(*eight) ^ u64::from(crc)).to_le_bytes();
+        crc = mixed
+            .iter()
+            .zip(TABLES.iter().rev())
+            .fold(0, |crc, (byte, table)| crc ^ table[usize::from(*byte)]);
+    }
+    for byte in rest {
+        crc = crc >> 8 ^ TABLES[0][usize::from(crc as u8 ^ byte)];
+    }
+    !crc
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn short_and_long_bytes_have_the_same_checksum_as_in_gzip() {
+        assert_eq!(super::of(b"123456789"), 0xcbf4_3926);
+        let bytes: Vec<u8> = (0..200u32).map(|at| (at * 7919 % 251) as u8).collect();
+        for length in 0..bytes.len() {
+            let mut crc = flate2::Crc::new();
+            crc.update(&bytes[..length]);
+            assert_eq!(super::of(&bytes[..length]), crc.sum(), "{length} bytes");
+        }
+    }
+}

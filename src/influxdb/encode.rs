@@ -1,0 +1,113 @@
+//! Columns to blocks, in the forms that block.rs draws.
+
+use std::ops::Range;
+
+use tidemark_engine::model::varint::{put_varint, zigzag};
+use tidemark_engine::model::{ColumnData, FieldType};
+
+use super::block::TYPES;
+use super::{checksum, float, simple8b};
+
+/// The greatest power of ten that times are divided by: their field has four bits, InfluxDB uses no more than these.
+const POWER_MAX: u8 = 12;
+
+/// Appends a block of the values in `range`, which have as many times; there is at least one.
+pub fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
+    let start = out.len();
+    out.extend_from_slice(&[0; 4]);
+    out.push(type_number(values.field_type()));
+    let mut encoded = Vec::new();
+    put_times(&times[range.clone()], &mut encoded);
+    put_varint(out, encoded.len() as u64);
+    out.extend_from_slice(&encoded);
+    put_values(values, range, out);
+    let checksum = checksum::of(&out[start + 4..]);
+    out[start..start + 4].copy_from_slice(&checksum.to_be_bytes());
+}
+
+/// The number that stands for a type in TSM files.
+pub fn type_number(field_type: FieldType) -> u8 {
+    TYPES.iter().position(|known| *known == field_type).unwrap_or_default() as u8
+}
+
+fn put_times(times: &[i64], out: &mut Vec<u8>) {
+    let differences: Vec<u64> = times.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]) as u64).collect();
+    let is_even = |power: &u8| {
+        let scale = 10u64.pow(u32::from(*power));
+        differences.iter().all(|difference| difference.is_multiple_of(scale))
+    };
+    let power = (0..=POWER_MAX).rev().find(is_even).unwrap_or(0);
+    let scale = 10u64.pow(u32::from(power));
+    let scaled: Vec<u64> = differences.iter().map(|difference| difference / scale).collect();
+    let first = times[0].to_be_bytes();
+    if let Some(&difference) = scaled.first().filter(|first| scaled.iter().all(|other| other == *first)) {
+        out.push(2 << 4 | power);
+        out.extend_from_slice(&first);
+        put_varint(out, difference);
+        put_varint(out, times.len() as u64);
+        return;
+    }
+    let start = out.len();
+    out.push(1 << 4 | power);
+    out.extend_from_slice(&first);
+    if !simple8b::encode(&scaled, out) {
+        out.truncate(start);
+        out.push(0);
+        out.extend_from_slice(&first);
+        differences.iter().for_each(|difference| out.extend_from_slice(&difference.to_be_bytes()));
+    }
+}
+
+fn put_values(values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
+    match values {
+        ColumnData::Float(values) => {
+            out.push(1 << 4);
+            float::encode(&values[range], out);
+        }
+        ColumnData::Integer(values) => put_integers(values[range].iter().copied(), out),
+        ColumnData::Unsigned(values) => put_integers(values[range].iter().map(|value| *value as i64), out),
+        ColumnData::Boolean(values) => {
+            out.push(1 << 4);
+            put_varint(out, range.len() as u64);
+            let byte = |bits: &[bool]| {
+                bits.iter().zip(0..).fold(0, |byte, (bit, at)| byte | u8::from(*bit) << (7 - at))
+            };
+            out.extend(values[range].chunks(8).map(byte));
+        }
+        ColumnData::String(values) => {
+            let mut texts = Vec::new();
+            for at in range {
+                let text = values.get(at);
+                put_varint(&mut texts, text.len() as u64);
+                texts.extend_from_slice(text);
+            }
+            out.push(1 << 4);
+            let start = out.len();
+            out.resize(start + snap::raw::max_compress_len(texts.len()), 0);
+            let written = snap::raw::Encoder::new().compress(&texts, &mut out[start..]);
+            out.truncate(start + written.expect("BUG: texts of a block that snappy cannot take"));
+        }
+    }
+}
+
+fn put_integers(values: impl Iterator<Item = i64>, out: &mut Vec<u8>) {
+    let mut before = 0i64;
+    let folded = |value: i64| zigzag(value.wrapping_sub(std::mem::replace(&mut before, value)));
+    let differences: Vec<u64> = values.map(folded).collect();
+    let (first, rest) = (differences[0].to_be_bytes(), &differences[1..]);
+    if let Some(&difference) = rest.first().filter(|first| rest.iter().all(|other| other == *first)) {
+        out.push(2 << 4);
+        out.extend_from_slice(&first);
+        put_varint(out, difference);
+        put_varint(out, rest.len() as u64);
+        return;
+    }
+    let start = out.len();
+    out.push(1 << 4);
+    out.extend_from_slice(&first);
+    if !simple8b::encode(rest, out) {
+        out.truncate(start);
+        out.push(0);
+        differences.iter().for_each(|difference| out.extend_from_slice(&difference.to_be_bytes()));
+    }
+}

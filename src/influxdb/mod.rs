@@ -1,0 +1,94 @@
+//! What a server of InfluxDB 1.x keeps on its disk: bytes to values, and values to such bytes. What is read is never changed.
+//!
+//! ```text
+//! meta/meta.db                                catalogue.rs  databases, policies, groups of shards, users
+//! data/<database>/<policy>/<shard>/*.tsm      tsm_file.rs   blocks of values (block.rs), an index of their keys
+//!                                 *.tombstone tombstone.rs  what is deleted of the TSM file of the same name
+//! wal/<database>/<policy>/<shard>/_*.wal      wal.rs        what came since, and deletes of that
+//! ```
+//! All else there (`fields.idx`, `_series`, `index`) says again what the keys say, and a server makes it anew.
+//!
+//! A value is known by a key, `series#!~#field`, and its time. Of equal ones the later file holds, and the WAL over all files.
+//! Numbers are big endian.
+
+pub mod block;
+pub mod catalogue;
+mod checksum;
+pub mod encode;
+mod float;
+pub mod key;
+mod simple8b;
+pub mod tombstone;
+pub mod tsm_file;
+pub mod tsm_writer;
+pub mod wal;
+
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use tidemark_engine::model::coded::Malformed;
+use tidemark_engine::model::varint::take_varint;
+
+type Result<T, E = Malformed> = std::result::Result<T, E>;
+
+/// A place that cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Damage {
+    pub path: PathBuf,
+    pub offset: u64,
+    pub what: String,
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at byte {}: {}", self.path.display(), self.offset, self.what)
+    }
+}
+
+/// Takes numbers and stretches off the front of bytes.
+struct Taker<'a>(&'a [u8]);
+
+impl<'a> Taker<'a> {
+    fn bytes(&mut self, length: usize) -> Result<&'a [u8]> {
+        let (head, rest) = self.0.split_at_checked(length).ok_or(Malformed("it ends too early"))?;
+        self.0 = rest;
+        Ok(head)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let (head, rest) = self.0.split_first_chunk().ok_or(Malformed("it ends too early"))?;
+        self.0 = rest;
+        Ok(*head)
+    }
+
+    fn u8(&mut self) -> Result<u8> {
+        self.array().map(u8::from_be_bytes)
+    }
+
+    fn u16(&mut self) -> Result<u16> {
+        self.array().map(u16::from_be_bytes)
+    }
+
+    fn u32(&mut self) -> Result<u32> {
+        self.array().map(u32::from_be_bytes)
+    }
+
+    fn u64(&mut self) -> Result<u64> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    fn i64(&mut self) -> Result<i64> {
+        self.array().map(i64::from_be_bytes)
+    }
+
+    fn varint(&mut self) -> Result<u64> {
+        take_varint(&mut self.0).ok_or(Malformed("a number without an end"))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}

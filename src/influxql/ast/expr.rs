@@ -1,0 +1,248 @@
+//! Expressions: what stands between the words of a statement.
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Expr {
+    VarRef(VarRef),
+    /// The name is as written; InfluxQL's functions are lower-case.
+    Call(Call),
+    Binary(Box<Binary>),
+    Paren(Box<Expr>),
+    Wildcard(WildcardKind),
+    Regex(Regex),
+    /// `DISTINCT field`, without parentheses.
+    Distinct(String),
+    Number(f64),
+    Integer(i64),
+    /// An integer above the greatest of `i64`.
+    Unsigned(u64),
+    /// Single-quoted text; next to `time` it may stand for a timestamp.
+    String(String),
+    Boolean(bool),
+    /// Nanoseconds.
+    Duration(i64),
+    /// Nanoseconds since 1970; never parsed, made by rewrites only.
+    Time(i64),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct VarRef {
+    /// Qualified names keep their dots: `a.b`.
+    pub name: String,
+    /// After `::`.
+    pub data_type: Option<DataType>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Call {
+    pub name: String,
+    pub args: Vec<Expr>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Binary {
+    pub op: BinaryOp,
+    pub left: Expr,
+    pub right: Expr,
+}
+
+/// Precedence from low to high: OR; AND; comparisons; `+ - | ^`; `* / % &`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum BinaryOp {
+    Or,
+    And,
+    Equal,
+    NotEqual,
+    Matches,
+    NotMatches,
+    Less,
+    LessEqual,
+    Greater,
+    GreaterEqual,
+    Add,
+    Subtract,
+    BitOr,
+    BitXor,
+    Multiply,
+    Divide,
+    Modulo,
+    BitAnd,
+}
+
+/// A pattern in InfluxDB's (RE2) syntax, without the slashes; known to compile.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Regex {
+    pub pattern: String,
+}
+
+/// `*`, `*::field`, `*::tag`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum WildcardKind {
+    All,
+    Field,
+    Tag,
+}
+
+/// What may stand after `::`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum DataType {
+    Float,
+    Integer,
+    Unsigned,
+    String,
+    Boolean,
+    /// Any field.
+    AnyField,
+    Tag,
+}
+
+impl BinaryOp {
+    /// 1 (`OR`) to 5 (`*`); a greater one binds tighter.
+    pub fn precedence(self) -> u8 {
+        match self {
+            Self::Or => 1,
+            Self::And => 2,
+            Self::Equal
+            | Self::NotEqual
+            | Self::Matches
+            | Self::NotMatches
+            | Self::Less
+            | Self::LessEqual
+            | Self::Greater
+            | Self::GreaterEqual => 3,
+            Self::Add | Self::Subtract | Self::BitOr | Self::BitXor => 4,
+            Self::Multiply | Self::Divide | Self::Modulo | Self::BitAnd => 5,
+        }
+    }
+
+    pub fn is_comparison(self) -> bool {
+        self.precedence() == 3
+    }
+
+    pub fn is_regex(self) -> bool {
+        matches!(self, Self::Matches | Self::NotMatches)
+    }
+
+    /// As it is written.
+    pub fn symbol(self) -> &'static str {
+        match self {
+            Self::Or => "OR",
+            Self::And => "AND",
+            Self::Equal => "=",
+            Self::NotEqual => "!=",
+            Self::Matches => "=~",
+            Self::NotMatches => "!~",
+            Self::Less => "<",
+            Self::LessEqual => "<=",
+            Self::Greater => ">",
+            Self::GreaterEqual => ">=",
+            Self::Add => "+",
+            Self::Subtract => "-",
+            Self::BitOr => "|",
+            Self::BitXor => "^",
+            Self::Multiply => "*",
+            Self::Divide => "/",
+            Self::Modulo => "%",
+            Self::BitAnd => "&",
+        }
+    }
+}
+
+impl DataType {
+    /// As it is written after `::`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Float => "float",
+            Self::Integer => "integer",
+            Self::Unsigned => "unsigned",
+            Self::String => "string",
+            Self::Boolean => "boolean",
+            Self::AnyField => "field",
+            Self::Tag => "tag",
+        }
+    }
+}
+
+impl VarRef {
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), data_type: None }
+    }
+
+    /// InfluxQL's `time` is found in any case.
+    pub fn is_time(&self) -> bool {
+        self.name.eq_ignore_ascii_case("time")
+    }
+}
+
+impl Expr {
+    pub fn var(name: impl Into<String>) -> Self {
+        Self::VarRef(VarRef::new(name))
+    }
+
+    pub fn binary(op: BinaryOp, left: Self, right: Self) -> Self {
+        Self::Binary(Box::new(Binary { op, left, right }))
+    }
+
+    pub fn call(name: impl Into<String>, args: Vec<Self>) -> Self {
+        Self::Call(Call { name: name.into(), args })
+    }
+
+    /// Without the parentheses around it.
+    pub fn unparenthesized(&self) -> &Self {
+        let mut expr = self;
+        while let Self::Paren(inner) = expr {
+            expr = inner;
+        }
+        expr
+    }
+
+    /// The operands of a chain of one operator, `a OR b OR c`, from left to right.
+    pub fn operands(&self, op: BinaryOp) -> Vec<&Self> {
+        fn gather<'a>(expr: &'a Expr, op: BinaryOp, operands: &mut Vec<&'a Expr>) {
+            match expr {
+                Expr::Binary(binary) if binary.op == op => {
+                    gather(&binary.left, op, operands);
+                    gather(&binary.right, op, operands);
+                }
+                other => operands.push(other),
+            }
+        }
+        let mut operands = Vec::new();
+        gather(self, op, &mut operands);
+        operands
+    }
+
+    /// Calls `visit` for this node and all below it, parents first, left to right.
+    pub fn walk<'a>(&'a self, visit: &mut dyn FnMut(&'a Self)) {
+        visit(self);
+        match self {
+            Self::Binary(binary) => {
+                binary.left.walk(visit);
+                binary.right.walk(visit);
+            }
+            Self::Paren(inner) => inner.walk(visit),
+            Self::Call(call) => call.args.iter().for_each(|argument| argument.walk(visit)),
+            _ => {}
+        }
+    }
+
+    /// As [`Expr::walk`], with the right to change; children are visited before their parent.
+    pub fn walk_mut(&mut self, visit: &mut dyn FnMut(&mut Self)) {
+        match self {
+            Self::Binary(binary) => {
+                binary.left.walk_mut(visit);
+                binary.right.walk_mut(visit);
+            }
+            Self::Paren(inner) => inner.walk_mut(visit),
+            Self::Call(call) => call.args.iter_mut().for_each(|argument| argument.walk_mut(visit)),
+            _ => {}
+        }
+        visit(self);
+    }
+
+    /// Whether any node below, or this one, is a reference to time.
+    pub fn mentions_time(&self) -> bool {
+        let mut found = false;
+        self.walk(&mut |expr| found |= matches!(expr, Self::VarRef(var) if var.is_time()));
+        found
+    }
+}

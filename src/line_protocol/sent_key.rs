@@ -1,0 +1,51 @@
+//! Keys of series that stand alone, as they were sent once: the files of an InfluxDB have them so.
+
+use super::line::{Line, read_key};
+
+/// Its buffers serve again.
+#[derive(Debug, Default)]
+pub struct KeyReader {
+    line: Line,
+    text: Vec<u8>,
+    key: Vec<u8>,
+}
+
+impl KeyReader {
+    /// The canonical form of a key; `None`: no line can begin with it.
+    pub fn canonical(&mut self, sent: &[u8]) -> Option<&[u8]> {
+        self.text.clear();
+        self.text.extend_from_slice(sent);
+        // What ends a key in a line.
+        self.text.push(b' ');
+        if read_key(&self.text, &mut self.line).ok()? != sent.len() {
+            return None;
+        }
+        if self.line.key_is_canonical(&self.text) {
+            return Some(&self.text[..sent.len()]);
+        }
+        self.key.clear();
+        self.line.put_key(&self.text, &mut self.key);
+        Some(&self.key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_read_as_in_a_line() {
+        let mut reader = KeyReader::default();
+        let mut check = |sent: &str, want: Option<&str>| {
+            let key = reader.canonical(sent.as_bytes());
+            assert_eq!(key.map(String::from_utf8_lossy), want.map(Into::into), "{sent}");
+        };
+        check("m,a=1,b=2", Some("m,a=1,b=2"));
+        check(r"my\ m\,,a=x\ y", Some(r"my\ m\,,a=x\ y"));
+        check(r"eq\=al,a==x", Some(r"eq=al,a=\=x"));
+        check("m,b=2,a=1", Some("m,a=1,b=2"));
+        check("m x,a=1", None);
+        check(",a=1", None);
+        check("", None);
+    }
+}

@@ -1,0 +1,219 @@
+//! Who owns shards when nodes come and go: a node that is removed leaves shards with too few copies, and others join as their owners.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+
+use crate::meta::command::Outcome;
+use crate::meta::data::*;
+use crate::meta::error::MetaError;
+use crate::meta::shard_group;
+
+pub fn remove_node(data: &mut Data, id: NodeId) -> Result<Outcome, MetaError> {
+    if data.node(id).is_none() {
+        return Err(MetaError::NodeNotFound);
+    }
+    let is_last = |shard: &&ShardInfo| shard.is_on(id) && !shard.serving().any(|owner| owner != id);
+    let last = data.live_shards().map(|(_, shard)| shard).filter(is_last);
+    let last: Vec<ShardId> = last.map(|shard| shard.id).collect();
+    if let Some(first) = last.first() {
+        return Err(MetaError::OnlyCopy { node: id, shards: last.len(), first: *first });
+    }
+    let epoch = data.index;
+    each_live_group(data, |_, group| {
+        if !group.shards.iter().any(|shard| shard.is_on(id)) {
+            return;
+        }
+        let group = Arc::make_mut(group);
+        for shard in group.shards.iter_mut().filter(|shard| shard.is_on(id)) {
+            shard.owners.retain(|owner| owner.node != id);
+            // Whoever was about to leave has everything: it stays.
+            let leaving = shard.owners.iter_mut().filter(|owner| owner.state == OwnerState::Leaving);
+            leaving.for_each(|owner| owner.state = OwnerState::Serving);
+            shard.epoch = epoch;
+        }
+        if group.registrar == id
+            && let Some(next) = shard_group::registrar(group.id, &group.shards, &[id])
+        {
+            group.registrar = next;
+        }
+    });
+    data.nodes.retain(|node| node.id != id);
+    data.members.retain(|member| member.node != id);
+    for delete in &mut data.pending_deletes {
+        delete.left.retain(|node| *node != id);
+    }
+    data.pending_deletes.retain(|delete| !delete.is_answered || !delete.left.is_empty());
+    Ok(Outcome::default())
+}
+
+/// New owners are those that have the fewest shards of the group, and of those the first.
+pub fn add_owners(data: &mut Data, silent: &[NodeId]) -> Outcome {
+    let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+    let epoch = data.index;
+    each_live_group(data, |wanted, group| {
+        let wanted = (wanted.max(1) as usize).min(nodes.len());
+        if !lacks_copies(group, wanted) {
+            return;
+        }
+        let group = Arc::make_mut(group);
+        let mut held: BTreeMap<NodeId, (usize, u64)> =
+            nodes.iter().map(|node| (*node, (0, group.id.0))).collect();
+        for owner in group.shards.iter().flat_map(|shard| &shard.owners) {
+            let (count, next_slot) = held.entry(owner.node).or_default();
+            *count += 1;
+            *next_slot = owner.slot.wrapping_add(1).max(*next_slot);
+        }
+        for shard in &mut group.shards {
+            while shard.owners.len() < wanted {
+                let free = held.iter_mut().filter(|(node, _)| !silent.contains(node) && !shard.is_on(**node));
+                let Some((node, (count, next_slot))) = free.min_by_key(|(_, (count, _))| *count) else {
+                    break;
+                };
+                shard.owners.push(ShardOwner { node: *node, slot: *next_slot, state: OwnerState::Joining });
+                shard.owners.sort_by_key(|owner| owner.node);
+                shard.epoch = epoch;
+                (*count, *next_slot) = (*count + 1, next_slot.wrapping_add(1));
+            }
+        }
+    });
+    Outcome::default()
+}
+
+/// Whether [`add_owners`] would find something to do.
+pub fn wants_owners(data: &Data, silent: &[NodeId]) -> bool {
+    let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+    let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
+    policies.into_iter().any(|policy| {
+        let wanted = (policy.replica_n.max(1) as usize).min(nodes.len());
+        policy.live_groups().filter(|group| lacks_copies(group, wanted)).any(|group| {
+            let lacking = group.shards.iter().filter(|shard| shard.owners.len() < wanted);
+            lacking
+                .into_iter()
+                .any(|shard| nodes.iter().any(|node| !silent.contains(node) && !shard.is_on(*node)))
+        })
+    })
+}
+
+/// The shard's epoch stays as long as writes go to the same nodes as before.
+pub fn note_copied(data: &mut Data, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
+    let epoch = data.index;
+    each_live_group(data, |_, group| {
+        let is_meant = |owner: &ShardOwner| owner.node == node && owner.state == OwnerState::Joining;
+        let is_joined = |known: &ShardInfo| known.id == shard && known.owners.iter().any(is_meant);
+        let Some(at) = group.shards.iter().position(is_joined).filter(|_| group.id == id) else { return };
+        let shard = &mut Arc::make_mut(group).shards[at];
+        let meant = shard.owners.iter_mut().filter(|owner| is_meant(owner));
+        meant.for_each(|owner| owner.state = OwnerState::Serving);
+        if shard.owners.iter().any(|owner| owner.state == OwnerState::Leaving) {
+            shard.epoch = epoch;
+        }
+    });
+    Outcome::default()
+}
+
+fn lacks_copies(group: &ShardGroupInfo, wanted: usize) -> bool {
+    group.shards.iter().any(|shard| shard.owners.len() < wanted)
+}
+
+/// Gives each live group, with the copies its policy wants; only what is changed is copied.
+fn each_live_group(data: &mut Data, mut act: impl FnMut(u32, &mut Arc<ShardGroupInfo>)) {
+    for database in &mut data.databases {
+        for at in 0..database.retention_policies.len() {
+            let policy = &database.retention_policies[at];
+            let mut groups = policy.shard_groups.clone();
+            let before = groups.clone();
+            let wanted = policy.replica_n;
+            for group in groups.iter_mut().filter(|group| group.deleted_at.is_none()) {
+                act(wanted, group);
+            }
+            if !groups.iter().zip(&before).all(|(now, before)| Arc::ptr_eq(now, before)) {
+                Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]).shard_groups = groups;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::meta::Command;
+    use crate::meta::apply::apply;
+
+    pub fn add_node(data: &mut Data, id: u64) {
+        let node = Command::SetNode {
+            id: NodeId(id),
+            http_address: String::new(),
+            tcp_address: String::new(),
+            is_meta: true,
+            is_data: true,
+            cores: 2,
+        };
+        apply(data, &node).expect("a node");
+    }
+
+    /// A group with two copies of each shard on these nodes.
+    pub fn cluster(nodes: u64) -> Data {
+        let mut data = Data::default();
+        (1..=nodes).for_each(|id| add_node(&mut data, id));
+        let spec = crate::meta::RetentionPolicySpec { replica_n: Some(2), ..Default::default() };
+        let database = Command::CreateDatabase { name: "db".to_owned(), spec: Some(spec), autocreate: true };
+        let group = Command::CreateShardGroup {
+            database: "db".to_owned(),
+            retention_policy: String::new(),
+            timestamp: 0,
+            slices: 2,
+            silent: Vec::new(),
+        };
+        [database, group].iter().for_each(|command| drop(apply(&mut data, command).expect("applies")));
+        data
+    }
+
+    pub fn owners(data: &Data) -> Vec<Vec<(u64, OwnerState)>> {
+        let of = |shard: &ShardInfo| shard.owners.iter().map(|owner| (owner.node.0, owner.state)).collect();
+        data.live_shards().map(|(_, shard)| of(shard)).collect()
+    }
+
+    #[test]
+    fn shards_of_a_node_that_is_removed_get_new_owners_that_serve_when_they_have_all() {
+        let mut data = cluster(4);
+        assert!(!wants_owners(&data, &[]));
+        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("others have copies");
+        assert!(data.node(NodeId(3)).is_none() && owners(&data).iter().any(|owners| owners.len() == 1));
+        let left = [1, 2, 4].map(NodeId);
+        assert!(data.live_shards().all(|(group, _)| left.contains(&group.registrar)));
+        assert!(wants_owners(&data, &[]) && wants_owners(&data, &[NodeId(4)]));
+        apply(&mut data, &Command::AddOwners { silent: vec![NodeId(4)] }).expect("applies");
+        let joining: Vec<(ShardGroupId, ShardId, NodeId)> = data
+            .live_shards()
+            .flat_map(|(group, shard)| shard.owners.iter().map(move |owner| (group.id, shard.id, *owner)))
+            .filter(|(.., owner)| owner.state == OwnerState::Joining)
+            .map(|(group, shard, owner)| (group, shard, owner.node))
+            .collect();
+        assert!(!joining.is_empty() && joining.iter().all(|(.., node)| *node != NodeId(4)));
+        assert!(owners(&data).iter().all(|owners| owners.len() == 2 && owners[0].0 != owners[1].0));
+        for (group, shard, node) in joining {
+            apply(&mut data, &Command::NoteCopied { group, shard, node }).expect("applies");
+        }
+        assert!(owners(&data).iter().flatten().all(|(_, state)| *state == OwnerState::Serving));
+        assert!(!wants_owners(&data, &[]));
+        // Nobody's cores get two shards where others get none.
+        for node in left {
+            let mut slots: Vec<u64> = data.shards_of(node).map(|(.., owner)| owner.slot).collect();
+            slots.sort_unstable();
+            slots.dedup();
+            assert_eq!(slots.len(), data.shards_of(node).count());
+        }
+    }
+
+    #[test]
+    fn a_node_with_the_only_copy_of_something_stays() {
+        let mut data = cluster(2);
+        apply(&mut data, &Command::RemoveNode { id: NodeId(2) }).expect("the other has copies");
+        let refused = apply(&mut data, &Command::RemoveNode { id: NodeId(1) }).unwrap_err().to_string();
+        assert!(refused.starts_with("node 1 has the only copy of 2 shards, "), "{refused}");
+        assert!(apply(&mut data, &Command::RemoveNode { id: NodeId(7) }).is_err());
+        assert!(!wants_owners(&data, &[]), "one node has all there can be");
+    }
+}

@@ -1,0 +1,267 @@
+//! Commands on small catalogues.
+
+use tidemark_engine::model::TimeRange;
+
+use super::*;
+
+const HOUR: i64 = 3_600 * 1_000_000_000;
+
+fn one_node() -> Data {
+    let mut data = Data::default();
+    let node = Command::SetNode {
+        id: NodeId(1),
+        http_address: String::new(),
+        tcp_address: String::new(),
+        is_meta: true,
+        is_data: true,
+        cores: 2,
+    };
+    apply(&mut data, &node).expect("node");
+    data
+}
+
+fn create(data: &mut Data, name: &str) -> Result<Outcome, MetaError> {
+    apply(data, &Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true })
+}
+
+fn group(data: &mut Data, timestamp: i64) -> u64 {
+    let command = Command::CreateShardGroup {
+        database: "db".to_owned(),
+        retention_policy: String::new(),
+        timestamp,
+        slices: 0,
+        silent: Vec::new(),
+    };
+    apply(data, &command).expect("group").id
+}
+
+#[test]
+fn a_new_database_has_an_automatic_policy_and_creating_it_again_is_no_error() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    create(&mut data, "db").expect("again");
+    assert_eq!(data.databases.len(), 1);
+    let policy = data.retention_policy("db", "").expect("default policy");
+    assert_eq!((policy.name.as_str(), policy.duration, policy.replica_n), ("autogen", 0, 1));
+    assert_eq!(policy.shard_group_duration, 7 * 24 * HOUR);
+}
+
+#[test]
+fn a_node_keeps_its_id_as_long_as_it_has_its_token() {
+    let mut data = one_node();
+    let mut join = |id, token, member| {
+        let node = NodeInfo { id: NodeId(id), cores: member as u32, ..data.nodes[0].clone() };
+        let joined = Command::Join { node, token, member, version: "1".to_owned() };
+        (apply(&mut data, &joined).map(|outcome| outcome.id), data.nodes.len(), data.members.len())
+    };
+    assert_eq!(join(1, 100, 4), (Ok(1), 1, 1), "it was there before there were tokens");
+    assert_eq!(join(0, 200, 5), (Ok(2), 2, 2));
+    assert_eq!(join(0, 200, 5), (Ok(2), 2, 2), "asked again, since no answer came");
+    assert_eq!(join(2, 200, 6), (Ok(2), 2, 2), "its meta folder is new");
+    assert_eq!(join(2, 300, 7), (Err(MetaError::NodeNotFound), 2, 2), "somebody else");
+    assert_eq!(join(0, 300, 7), (Ok(3), 3, 3));
+    let members: Vec<u64> = data.members.iter().map(|info| info.member).collect();
+    assert_eq!((members, data.nodes[1].cores), (vec![4, 6, 7], 6));
+}
+
+#[test]
+fn names_that_could_escape_a_folder_are_refused() {
+    let mut data = one_node();
+    for name in ["..", ".", "a/b", "a\\b", "a\u{0}", "tab\t"] {
+        assert_eq!(create(&mut data, name), Err(MetaError::InvalidName), "{name:?}");
+    }
+    assert_eq!(create(&mut data, &"x".repeat(256)), Err(MetaError::NameTooLong));
+    assert_eq!(create(&mut data, ""), Err(MetaError::InvalidName));
+    assert!(data.databases.is_empty());
+}
+
+#[test]
+fn a_shard_group_has_a_slice_per_core_and_is_made_once() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    let first = group(&mut data, 0);
+    assert_eq!(group(&mut data, 1), first);
+    let policy = data.retention_policy("db", "autogen").expect("policy");
+    assert_eq!(policy.shard_groups[0].shards.len(), 2);
+    assert_ne!(group(&mut data, 8 * 24 * HOUR), first);
+}
+
+#[test]
+fn a_group_made_after_the_span_changed_does_not_overlap_its_neighbours() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    group(&mut data, 0);
+    let change = RetentionPolicyChange {
+        shard_group_duration: Some(30 * 24 * HOUR),
+        ..RetentionPolicyChange::default()
+    };
+    let alter =
+        Command::AlterRetentionPolicy { database: "db".to_owned(), name: "autogen".to_owned(), change };
+    apply(&mut data, &alter).expect("altered");
+    group(&mut data, 10 * 24 * HOUR);
+    group(&mut data, -10 * 24 * HOUR);
+    let policy = data.retention_policy("db", "autogen").expect("policy");
+    assert_eq!(policy.shard_groups.len(), 3);
+    for pair in policy.shard_groups.windows(2) {
+        assert!(pair[0].end <= pair[1].start, "{pair:?}");
+    }
+}
+
+#[test]
+fn a_group_takes_a_span_of_its_own_and_leaves_others_theirs() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    let mut over = |start: i64, end: i64| {
+        let command = Command::CreateShardGroupOver {
+            database: "db".to_owned(),
+            retention_policy: String::new(),
+            time: TimeRange::new(start, end),
+            slices: 1,
+        };
+        let id = ShardGroupId(apply(&mut data, &command).expect("a group").id);
+        let group = data.live_group(id).expect("it lives");
+        (id.0, group.start, group.end)
+    };
+    assert_eq!(over(100, 200), (1, 100, 200));
+    assert_eq!(over(50, 150), (2, 50, 100));
+    assert_eq!(over(150, 900), (1, 100, 200), "whoever wants the rest asks for it");
+    assert_eq!(over(i64::MAX - 5, i64::MAX), (3, i64::MAX - 5, i64::MAX));
+}
+
+#[test]
+fn policies_follow_the_rules_of_durations() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    let make = |data: &mut Data, duration, span| {
+        let spec = RetentionPolicySpec {
+            name: "rp".to_owned(),
+            duration: Some(duration),
+            replica_n: Some(1),
+            shard_group_duration: span,
+        };
+        apply(data, &Command::CreateRetentionPolicy { database: "db".to_owned(), spec, make_default: false })
+    };
+    assert_eq!(make(&mut data, 60, None), Err(MetaError::RetentionPolicyDurationTooLow));
+    assert_eq!(make(&mut data, 2 * HOUR, Some(3 * HOUR)), Err(MetaError::IncompatibleDurations));
+    make(&mut data, 2 * HOUR, None).expect("created");
+    make(&mut data, 2 * HOUR, None).expect("the same again");
+    assert_eq!(make(&mut data, 3 * HOUR, None), Err(MetaError::RetentionPolicyExists));
+}
+
+#[test]
+fn dropping_a_database_names_the_shards_that_go() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    group(&mut data, 0);
+    let outcome = apply(&mut data, &Command::DropDatabase { name: "db".to_owned() }).expect("dropped");
+    assert_eq!(outcome.dropped_shards.len(), 2);
+    assert_eq!(data.live_shards().count(), 0);
+}
+
+#[test]
+fn what_is_known_of_a_continuous_query_ends_with_it() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    let database = data.databases[0].id;
+    let run = |name: &str| ContinuousQueryRun {
+        database,
+        name: name.to_owned(),
+        last_run: 60,
+        due_again: Vec::new(),
+        error: String::new(),
+    };
+    let create_query = Command::CreateContinuousQuery {
+        database: "db".to_owned(),
+        name: "cq".to_owned(),
+        query: "CREATE".to_owned(),
+    };
+    apply(&mut data, &create_query).expect("created");
+    let note = Command::NoteContinuousQueryRuns { runs: vec![run("cq"), run("gone")] };
+    apply(&mut data, &note).expect("noted");
+    apply(&mut data, &note).expect("noted again");
+    assert_eq!(data.continuous_query_runs, vec![run("cq")]);
+    let drop = Command::DropContinuousQuery { database: "db".to_owned(), name: "cq".to_owned() };
+    apply(&mut data, &drop).expect("dropped");
+    assert_eq!(data.continuous_query_runs, vec![]);
+}
+
+#[test]
+fn the_decision_about_types_goes_to_an_owner_that_is_heard_of() {
+    let mut data = one_node();
+    for id in 2..=3 {
+        let node = Command::SetNode {
+            id: NodeId(id),
+            http_address: String::new(),
+            tcp_address: String::new(),
+            is_meta: true,
+            is_data: true,
+            cores: 1,
+        };
+        apply(&mut data, &node).expect("node");
+    }
+    create(&mut data, "db").expect("created");
+    let id = ShardGroupId(group(&mut data, 0));
+    let mut moved = |silent: &[u64]| {
+        let silent = silent.iter().copied().map(NodeId).collect();
+        apply(&mut data, &Command::MoveRegistrar { group: id, silent }).expect("moved");
+        data.live_group(id).expect("a group").registrar.0
+    };
+    assert_eq!(moved(&[]), 2, "the second of three");
+    assert_eq!(moved(&[3]), 2);
+    assert_eq!(moved(&[2]), 3);
+    assert_eq!(moved(&[2, 3]), 1);
+    assert_eq!(moved(&[2, 3]), 1, "once is enough");
+}
+
+#[test]
+fn a_dropped_shard_leaves_its_slot_with_a_new_id() {
+    let mut data = one_node();
+    create(&mut data, "db").expect("created");
+    group(&mut data, 0);
+    apply(&mut data, &Command::DropShard { id: ShardId(1), now: 5 }).expect("dropped");
+    let policy = data.retention_policy("db", "").expect("policy");
+    let shards = &policy.shard_groups[0].shards;
+    assert_eq!((shards[0].id, shards[1].id), (ShardId(3), ShardId(2)));
+    assert_eq!(shards[0].epoch, data.index, "whoever writes to the old one must hear of it");
+    assert!(shards[1].epoch < data.index);
+}
+
+#[test]
+fn a_delete_is_pending_until_every_node_with_data_has_carried_it_out() {
+    let mut data = one_node();
+    let node = Command::SetNode {
+        id: NodeId(2),
+        http_address: String::new(),
+        tcp_address: String::new(),
+        is_meta: true,
+        is_data: true,
+        cores: 1,
+    };
+    apply(&mut data, &node).unwrap();
+    let database = DatabaseId(create(&mut data, "db").unwrap().id);
+    group(&mut data, 0);
+    let start = |data: &mut Data, time| {
+        let target = DeleteTarget {
+            database,
+            retention_policy: None,
+            measurements: None,
+            series: None,
+            time,
+            whole_measurements: false,
+        };
+        apply(data, &Command::StartDelete { version: (7, 2), asked: NodeId(2), target }).unwrap().id
+    };
+    let id = start(&mut data, TimeRange::new(i64::MAX / 2, i64::MAX));
+    assert_eq!(data.pending_deletes[0].left, [], "nobody has data of that time");
+    apply(&mut data, &Command::NoteDelete { id, done: Vec::new() }).unwrap();
+    let id = start(&mut data, TimeRange::ALL);
+    assert_eq!(data.pending_deletes[0].left, [NodeId(1), NodeId(2)]);
+    for (done, left) in [(1, 1), (2, 0)] {
+        apply(&mut data, &Command::NoteDelete { id, done: vec![NodeId(done)] }).unwrap();
+        assert_eq!(data.pending_deletes.len(), left);
+        assert!(data.pending_deletes.iter().all(|delete| delete.is_answered));
+    }
+    let id = start(&mut data, TimeRange::ALL);
+    apply(&mut data, &Command::FinishDelete { id }).unwrap();
+    assert!(data.pending_deletes.is_empty());
+}

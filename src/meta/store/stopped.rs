@@ -1,0 +1,73 @@
+//! The catalogue of a server that is stopped, for programs that only look: nothing on the disk changes.
+
+use std::sync::Arc;
+
+use ::raft::eraftpb::EntryType;
+use tidemark_engine::Error;
+use tidemark_engine::disk::Disk;
+use tidemark_engine::journal::{JournalOptions, Replay, ReplayReport};
+use tidemark_engine::model::coded::{self, Malformed};
+
+use super::{Found, State};
+use crate::meta::Data;
+use crate::meta::raft::catalogue::Proposal;
+
+/// What a journal says, as far as it makes sense.
+#[derive(Debug, Default)]
+pub struct Stopped {
+    /// Of a cluster, what this node knew to be decided.
+    pub data: Arc<Data>,
+    pub report: ReplayReport,
+    /// What ended the reading early.
+    pub error: Option<Error>,
+}
+
+/// Reads the journal in `folder`.
+pub async fn read<D: Disk>(disk: D, folder: &str) -> Stopped {
+    let (mut found, mut stopped) = (Found::default(), Stopped::default());
+    stopped.error = take_all(disk, folder, &mut found, &mut stopped.report).await.err();
+    stopped.data = match found.state.take() {
+        None => Arc::new(found.data),
+        Some(state) => decide(state, &found).unwrap_or_else(|(data, what)| {
+            stopped.error.get_or_insert(corrupted(folder, what));
+            data
+        }),
+    };
+    stopped
+}
+
+fn corrupted(folder: &str, Malformed(what): Malformed) -> Error {
+    Error::Corrupted { file: folder.to_owned(), offset: 0, what: what.to_owned() }
+}
+
+async fn take_all<D: Disk>(
+    disk: D,
+    folder: &str,
+    found: &mut Found,
+    report: &mut ReplayReport,
+) -> Result<(), Error> {
+    let mut replay = Replay::open(disk, folder, JournalOptions::growing()).await?;
+    while let Some(record) = replay.next().await? {
+        found.take(record.body).map_err(|malformed| corrupted(folder, malformed))?;
+    }
+    report.clone_from(replay.report());
+    Ok(())
+}
+
+/// Applies the entries that are decided; in an error, those before the one that makes no sense.
+fn decide(mut state: State, found: &Found) -> Result<Arc<Data>, (Arc<Data>, Malformed)> {
+    // What an only voter has written is decided.
+    let is_alone = state.members.voters == [state.member] && state.members.voters_outgoing.is_empty();
+    let decided = if is_alone { found.log.last() } else { found.log.hard_state.commit };
+    let entries = found.log.all().iter().filter(|entry| (state.index + 1..=decided).contains(&entry.index));
+    for entry in entries {
+        if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
+            continue;
+        }
+        match coded::whole::<Proposal>(&entry.data) {
+            Ok(proposal) => _ = state.catalogue.decide(entry.index, &proposal),
+            Err(malformed) => return Err((state.catalogue.data, malformed)),
+        }
+    }
+    Ok(state.catalogue.data)
+}

@@ -1,0 +1,461 @@
+//! `tidemarkd backup`: a copy of what a server has, while it goes on. The folder looks like a server's own data folder:
+//!
+//! ```text
+//! catalogue                  databases, policies, users … as of the beginning
+//! data/<group>/<shard>/      the shard's manifest and its TSM files
+//! ```
+//! Files never change and their numbers are never given again: a second backup into the same folder fetches only new ones, and so
+//! does one that was broken off. A shard's manifest is put in place when all that it names is there and was read back. A shard that
+//! nobody can give is named, and the others are fetched all the same.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_lite::future::block_on;
+use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::disk::plain::PlainDisk;
+use tidemark_engine::disk::uring::sync_folder;
+use tidemark_engine::model::{NodeId, TimeRange};
+use tidemark_engine::tsm::footer::FOOTER_BYTES;
+use tidemark_engine::tsm::{BlockCache, TsmReader};
+
+use super::flags::{Flags, Login};
+use super::report::size;
+use super::target::{Patience, Place, Target};
+use super::{Result, named, portable};
+use crate::meta::codec::{decode_data, encode_data};
+use crate::meta::{Data, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+
+const HELP: &str = "\
+Copies what a server has into a folder, while the server goes on. Everything acknowledged before is in it. Into a folder with an
+earlier backup only what is new is fetched; ended at any moment, the same command goes on. What no node gives is named, and the
+exit code is 1: the same command completes the backup later.
+
+Usage: tidemarkd backup [flags] FOLDER
+
+    -host <host:port>
+            The HTTP address of the server, or of any node of a cluster, which then comes whole; 127.0.0.1:8086.
+    -username <name>, -password <password>
+            An administrator; also from INFLUX_USERNAME and INFLUX_PASSWORD.
+    -unsafeSsl
+            Take any certificate of an https server.
+    -database <name>, -db <name>
+            One database alone.
+    -retention <name>, -rp <name>
+            One retention policy of it.
+    -start <time>, -end <time>
+            Only groups of shards with points from then on, or before then; RFC 3339.
+    -portable
+            Write what `influxd restore -portable` takes, instead: FOLDER is new, or has such backups.
+    -rate <size>
+            Bytes a second at most, such as 50m.
+";
+
+/// Bytes fetched at once.
+const PART_BYTES: u64 = 1 << 20;
+
+/// A shard whose files go while they are fetched is begun anew so often.
+const TRIES_MAX: usize = 5;
+
+pub const CATALOGUE: &str = "catalogue";
+pub const MANIFEST: &str = "manifest";
+
+/// Bytes at the end of a file that hold the checksums of all others.
+const FOOTER: u64 = FOOTER_BYTES as u64;
+
+/// Where a copy of ours stands while a portable one is made of it.
+const COPY: &str = "copy";
+
+struct Backup {
+    target: Target,
+    folder: PathBuf,
+    /// Bytes a second; 0: as fast as it goes.
+    rate: u64,
+    /// Owners have everything that has a lesser clock.
+    clock: u64,
+    /// Nodes that do not answer: what they alone have is asked for once, as they may be back.
+    away: HashSet<NodeId>,
+    started: Instant,
+    fetched: u64,
+}
+
+/// Why a shard is not in the copy.
+enum Lack {
+    /// Nobody gives it now; others may be had.
+    There(String),
+    /// The copy cannot be written.
+    Here(String),
+}
+
+impl From<String> for Lack {
+    fn from(error: String) -> Self {
+        Self::Here(error)
+    }
+}
+
+pub fn backup(arguments: &[String]) -> ExitCode {
+    match run(arguments) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("backup: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Whether nothing is missing.
+fn run(arguments: &[String]) -> Result<bool> {
+    let own = ["database", "db", "retention", "rp", "start", "end", "rate"];
+    let switches = [&["portable"][..], &Login::SWITCHES].concat();
+    let Some(flags) = Flags::read(arguments, &[&own[..], &Login::VALUES].concat(), &switches)? else {
+        print!("{HELP}");
+        return Ok(true);
+    };
+    let [folder] = flags.places.as_slice() else {
+        return Err("name one FOLDER for the copy".to_owned());
+    };
+    let chosen = Chosen::of(&flags)?;
+    let target = Target { connection: Login::of(&flags).connection("127.0.0.1:8086")? };
+    // Whoever is named by what was acknowledged before stands in the catalogue that follows.
+    let moment = target.moment()?;
+    let mut data = target.catalogue()?;
+    refuse_others(folder, &data)?;
+    for node in &moment.silent {
+        let name = data.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
+        eprintln!("note: node {node}{name} is away: what it alone had taken last is not in the backup");
+    }
+    chosen.leave(&mut data);
+    if data.databases.is_empty() && !chosen.database.is_empty() {
+        return Err(format!("database not found: {}", chosen.database));
+    }
+    fs::create_dir_all(folder).map_err(named(folder))?;
+    let rate = match flags.text("rate") {
+        text if text.is_empty() => 0,
+        text => bytes_of(&text).ok_or_else(|| format!("-rate is no size: {text}"))?,
+    };
+    let is_portable = flags.is_on("portable");
+    let copy = if is_portable { folder.join(COPY) } else { folder.clone() };
+    fs::create_dir_all(&copy).map_err(named(&copy))?;
+    let (clock, away, started) = (moment.clock, moment.silent.into_iter().collect(), Instant::now());
+    let mut backup = Backup { target, folder: copy.clone(), rate, clock, away, started, fetched: 0 };
+    let is_whole = backup.all(&data)?;
+    if !is_portable {
+        return Ok(is_whole);
+    }
+    let locked_out = portable::write(&data, &copy, folder)?;
+    if !locked_out.is_empty() {
+        println!("influxd cannot check the passwords of these users: {}", locked_out.join(", "));
+    }
+    // The same command completes it.
+    if is_whole {
+        fs::remove_dir_all(&copy).map_err(named(&copy))?;
+    }
+    Ok(is_whole)
+}
+
+/// What is to be copied.
+struct Chosen {
+    database: String,
+    policy: String,
+    time: TimeRange,
+}
+
+impl Chosen {
+    fn of(flags: &Flags) -> Result<Self> {
+        let time = |name: &str, default: i64| match flags.text(name) {
+            text if text.is_empty() => Ok(default),
+            text => chrono::DateTime::parse_from_rfc3339(&text)
+                .ok()
+                .and_then(|time| time.timestamp_nanos_opt())
+                .ok_or_else(|| format!("-{name} is no time: {text}")),
+        };
+        Ok(Self {
+            database: flags.either("database", "db"),
+            policy: flags.either("retention", "rp"),
+            time: TimeRange::new(time("start", TimeRange::ALL.start)?, time("end", TimeRange::ALL.end)?),
+        })
+    }
+
+    /// Takes all else out of a catalogue.
+    fn leave(&self, data: &mut Data) {
+        if !self.database.is_empty() {
+            data.databases.retain(|database| database.name == self.database);
+            data.users.clear();
+        }
+        if !self.policy.is_empty() {
+            for database in &mut data.databases {
+                let policies = &mut Arc::make_mut(database).retention_policies;
+                policies.retain(|policy| policy.name == self.policy);
+            }
+        }
+        leave_groups(data, |group| group.deleted_at.is_none() && group.range().overlaps(&self.time));
+    }
+}
+
+fn leave_groups(data: &mut Data, is_wanted: impl Fn(&ShardGroupInfo) -> bool) {
+    for database in &mut data.databases {
+        for policy in &mut Arc::make_mut(database).retention_policies {
+            Arc::make_mut(policy).shard_groups.retain(|group| is_wanted(group));
+        }
+    }
+}
+
+/// The catalogue of a backup.
+pub fn catalogue_of(folder: &Path) -> Result<Data> {
+    let path = folder.join(CATALOGUE);
+    let bytes = fs::read(&path).map_err(named(&path))?;
+    decode_data(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
+}
+
+type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
+
+fn groups_of(data: &Data) -> impl Iterator<Item = Group<'_>> {
+    let policies = data
+        .databases
+        .iter()
+        .flat_map(|database| database.retention_policies.iter().map(move |policy| (&**database, &**policy)));
+    policies
+        .flat_map(|(database, policy)| policy.live_groups().map(move |group| (database, policy, &**group)))
+}
+
+fn name_of((database, policy, group): Group<'_>) -> String {
+    let start = chrono::DateTime::from_timestamp_nanos(group.start).format("%Y-%m-%dT%H:%M:%SZ");
+    format!("{}.{}, group {} from {start}", database.name, policy.name, group.id)
+}
+
+/// Where a shard stands in a backup.
+pub fn shard_folder(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
+    format!("data/{}/{}", group.id, shard.id)
+}
+
+/// Tells which shards of its catalogue a backup lacks; whether it has all.
+pub fn has_all(folder: &Path, data: &Data) -> bool {
+    let mut has_all = true;
+    for group in groups_of(data) {
+        let shards = &group.2.shards;
+        let is_there =
+            |shard: &&ShardInfo| folder.join(shard_folder(group.2, shard)).join(MANIFEST).is_file();
+        let missing = shards.len() - shards.iter().filter(is_there).count();
+        if missing > 0 {
+            println!(
+                "MISSING: {}: {missing} of {} shards are not in the backup",
+                name_of(group),
+                shards.len()
+            );
+            has_all = false;
+        }
+    }
+    has_all
+}
+
+/// Copies of several servers in one folder would replace each other.
+fn refuse_others(folder: &Path, data: &Data) -> Result<()> {
+    match catalogue_of(folder).is_ok_and(|known| known.cluster_id != data.cluster_id) {
+        true => Err(format!("{} has a backup of another server: name another folder", folder.display())),
+        false => Ok(()),
+    }
+}
+
+impl Backup {
+    /// Whether nothing is missing.
+    fn all(&mut self, data: &Data) -> Result<bool> {
+        let groups: Vec<_> = groups_of(data).collect();
+        let (mut kept, mut dropped, mut missing) = (HashSet::new(), Vec::new(), 0);
+        for (at, &place) in groups.iter().enumerate() {
+            let (before, group, mut lacks) = (self.fetched, place.2, Vec::new());
+            for shard in &group.shards {
+                match self.shard(group, shard) {
+                    Ok(()) => {}
+                    Err(Lack::Here(error)) => return Err(error),
+                    // Retention and DROP go on meanwhile.
+                    Err(Lack::There(_)) if self.target.catalogue()?.live_group(group.id).is_none() => {
+                        println!("group {} was dropped meanwhile", group.id);
+                        dropped.push(group.id);
+                        break;
+                    }
+                    Err(Lack::There(error)) => lacks.push(error),
+                }
+                // Also one that is missing: an earlier backup may have had it.
+                kept.insert(shard_folder(group, shard));
+            }
+            let (done, name) = (format!("[{}/{}]", at + 1, groups.len()), name_of(place));
+            println!("{done} {name}: {} are new", size(self.fetched - before));
+            if let Some(error) = lacks.last().filter(|_| !dropped.contains(&group.id)) {
+                println!("MISSING: {name}: {} of {} shards: {error}", lacks.len(), group.shards.len());
+                missing += lacks.len();
+            }
+        }
+        // What it describes is there now.
+        let mut data = data.clone();
+        leave_groups(&mut data, |group| !dropped.contains(&group.id));
+        save(&self.folder, CATALOGUE, &encode_data(&data))?;
+        self.remove_others(&kept)?;
+        println!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
+        if missing > 0 {
+            println!(
+                "{missing} shards are missing: the same command fetches them as soon as they can be had"
+            );
+        }
+        Ok(missing == 0)
+    }
+
+    /// Fetches a shard's files. Where a server that is busy has let one go, there is a newer manifest; where its node is gone,
+    /// another one has them.
+    fn shard(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(), Lack> {
+        let folder = shard_folder(group, shard);
+        let mut last = String::new();
+        for _ in 0..TRIES_MAX {
+            let (owner, bytes) = self.list(group, shard)?;
+            match self.files(Place::of(group, shard, owner), &bytes, &folder) {
+                Err(Lack::There(error)) => last = error,
+                done => return done,
+            }
+        }
+        Err(Lack::There(last))
+    }
+
+    /// Who gives a shard, and the manifest of its files there.
+    fn list(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(NodeId, Vec<u8>), Lack> {
+        let patience = match shard.serving().all(|node| self.away.contains(&node)) {
+            true => Patience::None,
+            false => Patience::Usual,
+        };
+        self.target.files(group, shard, self.clock, patience).map_err(|error| {
+            self.away.extend(shard.serving());
+            Lack::There(error)
+        })
+    }
+
+    /// Fetches what a manifest names.
+    fn files(&mut self, from: Place, bytes: &[u8], folder: &str) -> Result<(), Lack> {
+        let place = self.folder.join(folder);
+        fs::create_dir_all(&place).map_err(named(&place))?;
+        let manifest = Manifest::from_bytes(bytes);
+        let manifest = manifest.map_err(|(_, what)| Lack::There(format!("the manifest: {what}")))?;
+        for file in &manifest.files {
+            let path = place.join(file_name(file.id));
+            if self.has(from, (file.id, file.bytes), &path)? {
+                continue;
+            }
+            if path.exists() {
+                // Another owner's, which goes by the same number: what is here is no copy until all are of one owner.
+                let _ = fs::remove_file(place.join(MANIFEST));
+                fs::remove_file(&path).map_err(named(&path))?;
+            }
+            self.file(from, (file.id, file.bytes), &path)?;
+            self.check(&format!("{folder}/{}", file_name(file.id))).map_err(Lack::There)?;
+        }
+        save(&place, MANIFEST, bytes)?;
+        Ok(remove_unnamed(&place, &manifest)?)
+    }
+
+    /// Whether a file was fetched before. Owners give numbers of their own; what stands at the end of a file is its alone.
+    fn has(&self, from: Place, (id, length): (u64, u64), path: &Path) -> Result<bool, Lack> {
+        let Ok(file) = File::open(path) else { return Ok(false) };
+        let at = length.saturating_sub(FOOTER);
+        let mut known = vec![0; (length - at) as usize];
+        let is_alike = file.metadata().is_ok_and(|about| about.len() == length);
+        if !is_alike || file.read_exact_at(&mut known, at).is_err() {
+            return Ok(false);
+        }
+        Ok(self.target.part(from, id, at, length - at).map_err(Lack::There)? == known)
+    }
+
+    fn file(&mut self, from: Place, (id, length): (u64, u64), path: &Path) -> Result<(), Lack> {
+        let beside = path.with_extension("part");
+        let file =
+            File::options().create(true).truncate(false).write(true).open(&beside).map_err(named(&beside))?;
+        // What an earlier attempt has fetched is the same; if it was of another owner, the checksums tell.
+        let there = file.metadata().map_err(named(&beside))?.len().min(length);
+        let mut at = there - there % PART_BYTES;
+        while at < length {
+            let part = self.target.part(from, id, at, PART_BYTES.min(length - at)).map_err(Lack::There)?;
+            if part.is_empty() {
+                let path = path.display();
+                return Err(Lack::There(format!("{path}: the server's file is shorter than it says")));
+            }
+            file.write_all_at(&part, at).map_err(named(&beside))?;
+            at += part.len() as u64;
+            self.fetched += part.len() as u64;
+            self.wait();
+        }
+        file.set_len(length).and_then(|()| file.sync_all()).map_err(named(&beside))?;
+        Ok(fs::rename(&beside, path).map_err(named(path))?)
+    }
+
+    /// Reads all of a file and compares its checksums; one that is damaged goes.
+    fn check(&self, path: &str) -> Result<()> {
+        let disk = PlainDisk::new(&self.folder);
+        let checked =
+            block_on(async { TsmReader::open(&disk, path, BlockCache::new(0)).await?.verify().await });
+        checked.map_err(|error| {
+            let _ = fs::remove_file(self.folder.join(path));
+            error.to_string()
+        })
+    }
+
+    fn wait(&self) {
+        if self.rate > 0 {
+            let due = Duration::from_secs_f64(self.fetched as f64 / self.rate as f64);
+            std::thread::sleep(due.saturating_sub(self.started.elapsed()));
+        }
+    }
+
+    /// Shards of an earlier backup that the server does not have any more.
+    fn remove_others(&self, kept: &HashSet<String>) -> Result<()> {
+        let top = self.folder.join("data");
+        for (group, folder) in folders(&top)? {
+            for (shard, folder) in folders(&folder)? {
+                if !kept.contains(&format!("data/{group}/{shard}")) {
+                    fs::remove_dir_all(&folder).map_err(named(&folder))?;
+                }
+            }
+            // Only one that is empty now.
+            let _ = fs::remove_dir(&folder);
+        }
+        Ok(())
+    }
+}
+
+fn folders(folder: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    Ok(entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path())).collect())
+}
+
+fn remove_unnamed(folder: &Path, manifest: &Manifest) -> Result<()> {
+    for (name, path) in folders(folder)? {
+        if name != MANIFEST && !manifest.files.iter().any(|file| file_name(file.id) == name) {
+            fs::remove_file(&path).map_err(named(&path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Puts a file in place in one step.
+fn save(folder: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    let (path, beside) = (folder.join(name), folder.join(format!("{name}.new")));
+    let mut file = File::create(&beside).map_err(named(&beside))?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(named(&beside))?;
+    fs::rename(&beside, &path).and_then(|()| sync_folder(folder)).map_err(named(&path))
+}
+
+/// `500k`, `50m`, `1g`, or plain bytes.
+fn bytes_of(text: &str) -> Option<u64> {
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit = match text[digits.len()..].to_ascii_lowercase().as_str() {
+        "" => 1,
+        "k" => 1 << 10,
+        "m" => 1 << 20,
+        "g" => 1 << 30,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(unit)
+}

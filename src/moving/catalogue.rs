@@ -1,0 +1,200 @@
+//! Databases, policies, users, continuous queries and subscriptions of an InfluxDB → commands for the server. What is there already
+//! stays as it is, so that all of it may be done again.
+
+use std::net::{ToSocketAddrs, UdpSocket};
+
+use super::Result;
+use super::target::Target;
+use crate::influxdb::catalogue::{Catalogue, Database, Policy, User};
+use crate::meta::{
+    Command, ContinuousQueryRun, Data, Privilege, RetentionPolicyChange, RetentionPolicySpec,
+    SubscriptionMode,
+};
+
+/// A check of a hash with a greater cost takes more than a second: anybody could keep the server busy with wrong passwords.
+const BCRYPT_COST_MAX: u32 = 14;
+
+/// What did not come over, and what is other than it was.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub lost: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+impl Outcome {
+    fn lose<T>(&mut self, what: &str, done: Result<T>) {
+        if let Err(error) = done {
+            self.lost.push(format!("{what}: {error}"));
+        }
+    }
+}
+
+/// Databases, policies and users. While a move is under way beside writes, nothing may expire: `is_resting` keeps all for ever.
+pub fn begin(source: &Catalogue, target: &Target, is_resting: bool) -> Result<Outcome> {
+    let (data, mut outcome) = (target.catalogue()?, Outcome::default());
+    for database in &source.databases {
+        let is_new = data.database(&database.name).is_none();
+        if is_new {
+            let name = database.name.clone();
+            target.propose(&Command::CreateDatabase { name, spec: None, autocreate: false })?;
+        }
+        for policy in &database.policies {
+            let made = create_policy(&data, target, database, policy, is_new, is_resting, &mut outcome.notes);
+            made.map_err(|error| format!("retention policy {}.{}: {error}", database.name, policy.name))?;
+        }
+    }
+    for user in &source.users {
+        if data.user(&user.name).is_some() {
+            outcome.notes.push(format!("user {} is there already, and stays as it is", user.name));
+            continue;
+        }
+        let created = create_user(target, user);
+        outcome.lose(&format!("user {}", user.name), created);
+    }
+    Ok(outcome)
+}
+
+fn create_policy(
+    data: &Data,
+    target: &Target,
+    database: &Database,
+    policy: &Policy,
+    is_new: bool,
+    is_resting: bool,
+    notes: &mut Vec<String>,
+) -> Result<()> {
+    let wanted = if is_resting { 0 } else { policy.duration };
+    if let Some(known) = data.database(&database.name).and_then(|known| known.retention_policy(&policy.name))
+    {
+        if ![wanted, policy.duration].contains(&known.duration) {
+            notes.push(format!(
+                "retention policy {}.{} is there already with another duration, and stays as it is",
+                database.name, policy.name
+            ));
+        }
+        return Ok(());
+    }
+    // One copy is all that a server of InfluxDB has; here a cluster decides.
+    let replica_n = Some(policy.replicas).filter(|&replicas| replicas > 1 || data.nodes.len() == 1);
+    let spec = RetentionPolicySpec {
+        name: policy.name.clone(),
+        duration: Some(wanted),
+        replica_n,
+        shard_group_duration: Some(policy.group_duration),
+    };
+    let make_default = is_new && database.default_policy == policy.name;
+    let name = database.name.clone();
+    target.propose(&Command::CreateRetentionPolicy { database: name, spec, make_default }).map(drop)
+}
+
+fn create_user(target: &Target, user: &User) -> Result<()> {
+    let cost = user.hash.split('$').nth(2).and_then(|cost| cost.parse::<u32>().ok());
+    match cost.filter(|_| user.hash.starts_with("$2")) {
+        None => return Err("its password has no bcrypt hash".to_owned()),
+        Some(cost) if cost > BCRYPT_COST_MAX => {
+            return Err(format!(
+                "the bcrypt cost of its password is {cost}, {BCRYPT_COST_MAX} is the greatest: set the password anew"
+            ));
+        }
+        Some(_) => {}
+    }
+    let (name, hash) = (user.name.clone(), user.hash.clone());
+    target.propose(&Command::CreateUser { name, hash, admin: user.admin })?;
+    for granted in &user.privileges {
+        let privilege = match granted.privilege {
+            1 => Privilege::Read,
+            2 => Privilege::Write,
+            3 => Privilege::All,
+            _ => Privilege::None,
+        };
+        let (user, database) = (user.name.clone(), granted.database.clone());
+        target.propose(&Command::SetPrivilege { user, database, privilege })?;
+    }
+    Ok(())
+}
+
+/// What acts by itself begins: continuous queries, subscriptions, and retention where it rested. Windows that ended before
+/// `computed_until` were computed by the source.
+pub fn finish(source: &Catalogue, target: &Target, computed_until: i64) -> Result<Outcome> {
+    let (data, mut outcome) = (target.catalogue()?, Outcome::default());
+    for database in &source.databases {
+        let Some(known) = data.database(&database.name) else {
+            outcome.lost.push(format!("database {} is gone", database.name));
+            continue;
+        };
+        let mut runs = Vec::new();
+        for query in &database.continuous_queries {
+            if known.continuous_queries.iter().any(|known| known.name == query.name) {
+                continue;
+            }
+            let created = target.execute(&query.query);
+            if created.is_ok() {
+                runs.push(ContinuousQueryRun {
+                    database: known.id,
+                    name: query.name.clone(),
+                    last_run: computed_until,
+                    due_again: Vec::new(),
+                    error: String::new(),
+                });
+            }
+            outcome.lose(&format!("continuous query {} of {}", query.name, database.name), created);
+        }
+        if !runs.is_empty() {
+            target.propose(&Command::NoteContinuousQueryRuns { runs })?;
+        }
+        for policy in &database.policies {
+            let Some(info) = known.retention_policy(&policy.name) else { continue };
+            if info.duration == 0 && policy.duration != 0 {
+                let change = RetentionPolicyChange {
+                    duration: Some(policy.duration),
+                    ..RetentionPolicyChange::default()
+                };
+                let (database, name) = (database.name.clone(), policy.name.clone());
+                target.propose(&Command::AlterRetentionPolicy { database, name, change })?;
+            }
+            for subscription in &policy.subscriptions {
+                let name = format!("subscription {} of {}.{}", subscription.name, database.name, policy.name);
+                if info.subscriptions.iter().any(|known| known.name == subscription.name) {
+                    continue;
+                }
+                if subscription.destinations.iter().any(|url| points_at(url, target)) {
+                    outcome.notes.push(format!("{name} points at this server: left out"));
+                    continue;
+                }
+                let created = target.propose(&Command::CreateSubscription {
+                    database: database.name.clone(),
+                    retention_policy: policy.name.clone(),
+                    name: subscription.name.clone(),
+                    mode: if subscription.mode == "ANY" {
+                        SubscriptionMode::Any
+                    } else {
+                        SubscriptionMode::All
+                    },
+                    destinations: subscription.destinations.clone(),
+                });
+                outcome.lose(&name, created);
+            }
+        }
+    }
+    Ok(outcome)
+}
+
+/// Whether a destination is the server itself: it would send every point to itself for ever.
+fn points_at(url: &str, target: &Target) -> bool {
+    let place = url.split_once("://").map_or(url, |(_, place)| place).trim_end_matches('/');
+    let Ok(mut addresses) = place.to_socket_addrs() else { return false };
+    let known = &target.connection.target().address;
+    match target.connection.target().unix {
+        // A server on this machine, whose port is the configured one.
+        Some(_) => addresses.any(|address| {
+            u32::from(address.port()) == known.port && UdpSocket::bind((address.ip(), 0)).is_ok()
+        }),
+        None => {
+            let own: Vec<_> = (known.host.as_str(), known.port as u16)
+                .to_socket_addrs()
+                .map(Iterator::collect)
+                .unwrap_or_default();
+            addresses.any(|address| own.contains(&address))
+        }
+    }
+}

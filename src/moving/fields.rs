@@ -1,0 +1,174 @@
+//! The fields of a group: their types, and what their values come to, so that what was written can be compared with what was read.
+
+use hashbrown::HashMap;
+use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::{Column, ColumnData, FieldType, series_key};
+
+/// How many values there are, and a sum that does not depend on their order: it changes with any series, time or value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Sum {
+    pub values: u64,
+    pub sum: u64,
+}
+
+/// Odd, and with about as many ones as zeros: products spread over all bits.
+const MIX_TIME: u64 = 0x9e37_79b9_7f4a_7c15;
+const MIX_VALUE: u64 = 0xd6e8_feb8_6659_fd93;
+
+impl Sum {
+    /// Adds values of one series.
+    pub fn add(&mut self, series: u64, times: &[i64], column: &Column) {
+        if let Some(present) = &column.present {
+            self.values += present.count() as u64;
+            for at in present.ones() {
+                self.sum = self.sum.wrapping_add(mixed(series, times[at], bits_at(&column.data, at)));
+            }
+            return;
+        }
+        self.values += times.len() as u64;
+        let mut sum = self.sum;
+        let mut each = |time: i64, bits: u64| sum = sum.wrapping_add(mixed(series, time, bits));
+        match &column.data {
+            ColumnData::Float(values) => {
+                times.iter().zip(values).for_each(|(time, value)| each(*time, value.to_bits()));
+            }
+            ColumnData::Integer(values) => {
+                times.iter().zip(values).for_each(|(time, value)| each(*time, *value as u64));
+            }
+            data => times.iter().enumerate().for_each(|(at, time)| each(*time, bits_at(data, at))),
+        }
+        self.sum = sum;
+    }
+
+    pub fn join(&mut self, other: Self) {
+        self.values += other.values;
+        self.sum = self.sum.wrapping_add(other.sum);
+    }
+}
+
+#[inline(always)]
+fn mixed(series: u64, time: i64, bits: u64) -> u64 {
+    let place = (time as u64 ^ series).wrapping_mul(MIX_TIME);
+    let mixed = (bits ^ place ^ place >> 32).wrapping_mul(MIX_VALUE);
+    mixed ^ mixed >> 29
+}
+
+fn bits_at(data: &ColumnData, at: usize) -> u64 {
+    match data {
+        ColumnData::Float(values) => values[at].to_bits(),
+        ColumnData::Integer(values) => values[at] as u64,
+        ColumnData::Unsigned(values) => values[at],
+        ColumnData::Boolean(values) => u64::from(values[at]),
+        ColumnData::String(values) => series_key::hash(values.get(at)),
+    }
+}
+
+/// One field of a measurement.
+#[derive(Debug, Clone, Copy)]
+pub struct FieldState {
+    pub field_type: FieldType,
+    /// The input that the type is of: a later one decides.
+    input: usize,
+    /// Of the values that were read.
+    pub sum: Sum,
+    pub left_out: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct Measurement {
+    pub name: Vec<u8>,
+    pub fields: HashMap<Vec<u8>, FieldState>,
+}
+
+#[derive(Debug, Default)]
+pub struct Fields {
+    pub measurements: Vec<Measurement>,
+    by_name: HashMap<Vec<u8>, usize>,
+}
+
+impl Fields {
+    /// The measurement of this name. Neighbours mostly are of one: `last` is where it was found before.
+    pub fn measurement(&mut self, name: &[u8], last: &mut usize) -> &mut Measurement {
+        if self.measurements.get(*last).is_none_or(|known| known.name != name) {
+            *last = match self.by_name.get(name) {
+                Some(at) => *at,
+                None => {
+                    self.by_name.insert(name.to_vec(), self.measurements.len());
+                    self.measurements.push(Measurement { name: name.to_vec(), fields: HashMap::new() });
+                    self.measurements.len() - 1
+                }
+            };
+        }
+        &mut self.measurements[*last]
+    }
+
+    pub fn definitions(&self) -> Vec<FieldDefinition> {
+        let of_measurement = |measurement: &Measurement| {
+            let define = |(name, state): (&Vec<u8>, &FieldState)| FieldDefinition {
+                measurement: measurement.name.clone(),
+                field: name.clone(),
+                field_type: state.field_type,
+            };
+            measurement.fields.iter().map(define).collect::<Vec<_>>()
+        };
+        let mut all: Vec<_> = self.measurements.iter().flat_map(of_measurement).collect();
+        all.sort();
+        all
+    }
+
+    /// Takes over what holds.
+    pub fn settle(&mut self, held: &[FieldDefinition]) {
+        let mut last = 0;
+        for definition in held {
+            let measurement = self.measurement(&definition.measurement, &mut last);
+            if let Some(state) = measurement.fields.get_mut(&definition.field) {
+                state.field_type = definition.field_type;
+            }
+        }
+    }
+}
+
+impl Measurement {
+    /// Notes that an input has a field with this type.
+    pub fn note(&mut self, field: &[u8], field_type: FieldType, input: usize) {
+        match self.fields.get_mut(field) {
+            Some(known) if known.input <= input => (known.field_type, known.input) = (field_type, input),
+            Some(_) => {}
+            None => {
+                let state = FieldState { field_type, input, sum: Sum::default(), left_out: 0 };
+                self.fields.insert(field.to_vec(), state);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_engine::model::Bitmap;
+
+    #[test]
+    fn a_sum_is_the_same_in_any_order_and_another_for_any_change() {
+        let floats = |values: &[f64]| Column { data: ColumnData::Float(values.to_vec()), present: None };
+        let sum = |series, times: &[i64], column: &Column| {
+            let mut sum = Sum::default();
+            sum.add(series, times, column);
+            sum
+        };
+        let all = sum(1, &[5, 6, 7], &floats(&[1.0, 2.0, 3.0]));
+        let mut parts = sum(1, &[7], &floats(&[3.0]));
+        parts.join(sum(1, &[5, 6], &floats(&[1.0, 2.0])));
+        assert_eq!(parts, all);
+        let mut present = Bitmap::filled(4, true);
+        present.set(1, false);
+        let sparse = Column { present: Some(present), ..floats(&[1.0, 0.0, 2.0, 3.0]) };
+        assert_eq!(sum(1, &[5, 9, 6, 7], &sparse), all);
+        for other in [
+            sum(2, &[5, 6, 7], &floats(&[1.0, 2.0, 3.0])),
+            sum(1, &[5, 6, 8], &floats(&[1.0, 2.0, 3.0])),
+            sum(1, &[5, 6, 7], &floats(&[2.0, 1.0, 3.0])),
+        ] {
+            assert_ne!(other, all);
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! The rows of a group of ours → TSM files of InfluxDB for its one shard. Each field is a key there, and keys ascend in a file with
+//! `#!~#` behind the series: where that is another order than ours, a second file takes what is late.
+
+use std::path::{Path, PathBuf};
+
+use tidemark_engine::disk::plain::PlainDisk;
+use tidemark_engine::model::Column;
+use tidemark_engine::tsm::{
+    BlockCache, BlockEntry, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted,
+};
+
+use super::{Result, named};
+use crate::influxdb::key;
+use crate::influxdb::tsm_writer::TsmWriter;
+use crate::influxdb::wal::{Arrived, picked};
+
+/// Values held at once: of as many fields as that allows.
+const VALUES_MAX: u64 = 4 << 20;
+
+/// A file may not have more than 2 GB, its index included.
+const FILE_BYTES_MAX: u64 = 1_500_000_000;
+
+/// Written at the same time.
+const PILES_MAX: usize = 8;
+
+fn told(error: tidemark_engine::Error) -> String {
+    error.to_string()
+}
+
+/// One of the files read, at a series.
+struct Lane {
+    reader: TsmReader<PlainDisk>,
+    schema: std::rc::Rc<Schema>,
+    cursor: SeriesCursor<PlainDisk>,
+    series: SeriesEntry,
+    is_over: bool,
+}
+
+impl Lane {
+    async fn open(disk: &PlainDisk, path: &str) -> Result<Self> {
+        let reader = TsmReader::open(disk, path, BlockCache::new(0)).await.map_err(told)?;
+        let schema = reader.schema().await.map_err(told)?;
+        let mut lane =
+            Self { cursor: reader.walk(), reader, schema, series: SeriesEntry::default(), is_over: false };
+        lane.advance().await?;
+        Ok(lane)
+    }
+
+    async fn advance(&mut self) -> Result<()> {
+        self.is_over = !self.cursor.next_into(&mut self.series).await.map_err(told)?;
+        Ok(())
+    }
+
+    /// The fields that the series has values of, by name.
+    fn fields(&self) -> Result<Vec<FieldId>> {
+        let mut fields = Vec::new();
+        for block in &self.series.blocks {
+            fields.extend(self.reader.summaries(block).map_err(told)?.iter().map(|column| column.field));
+        }
+        fields.sort_unstable();
+        fields.dedup();
+        fields.sort_by_key(|field| &self.schema.fields[field.0 as usize].name);
+        Ok(fields)
+    }
+}
+
+/// Files under way.
+struct Piles {
+    folder: PathBuf,
+    begun: u32,
+    open: Vec<(TsmWriter, Vec<u8>)>,
+}
+
+impl Piles {
+    /// The file that takes a series whose first key is this; it ends and is replaced where it is full.
+    fn find(&mut self, first_key: &[u8]) -> Result<usize> {
+        let fitting = self.open.iter().position(|(_, last)| last.as_slice() < first_key);
+        match fitting {
+            Some(at) if self.open[at].0.bytes() < FILE_BYTES_MAX => Ok(at),
+            None if self.open.len() < PILES_MAX => {
+                let writer = self.begin()?;
+                self.open.push((writer, Vec::new()));
+                Ok(self.open.len() - 1)
+            }
+            full => {
+                let at = full.unwrap_or(0);
+                self.replace(at)?;
+                Ok(at)
+            }
+        }
+    }
+
+    fn begin(&mut self) -> Result<TsmWriter> {
+        self.begun += 1;
+        let path = self.folder.join(format!("{:09}-000000001.tsm", self.begun));
+        TsmWriter::create(&path).map_err(named(&path))
+    }
+
+    fn replace(&mut self, at: usize) -> Result<()> {
+        let next = self.begin()?;
+        let (full, _) = std::mem::replace(&mut self.open[at], (next, Vec::new()));
+        full.finish().map_err(named(&self.folder))
+    }
+
+    fn add(&mut self, at: usize, key: &[u8], arrived: &Arrived) -> Result<()> {
+        if !self.open[at].0.add(key, &arrived.times, &arrived.values).map_err(named(&self.folder))? {
+            // As many values of this key as a file can have: the next one has the later times.
+            self.replace(at)?;
+            self.open[at].0.add(key, &arrived.times, &arrived.values).map_err(named(&self.folder))?;
+        }
+        self.open[at].1.clear();
+        self.open[at].1.extend_from_slice(key);
+        Ok(())
+    }
+
+    fn finish(self) -> Result<()> {
+        for (writer, _) in self.open {
+            writer.finish().map_err(named(&self.folder))?;
+        }
+        Ok(())
+    }
+}
+
+/// Writes all rows of files of ours, one a shard, into `folder`; how many values they have.
+pub async fn write(disk: &PlainDisk, files: &[String], folder: &Path) -> Result<u64> {
+    let mut lanes = Vec::new();
+    for file in files {
+        lanes.push(Lane::open(disk, file).await?);
+    }
+    let mut piles = Piles { folder: folder.to_owned(), begun: 0, open: Vec::new() };
+    let (mut written, mut key) = (0, Vec::new());
+    loop {
+        let next =
+            lanes.iter_mut().filter(|lane| !lane.is_over).min_by(|a, b| a.series.key.cmp(&b.series.key));
+        let Some(lane) = next else { break };
+        let fields = lane.fields()?;
+        let rows: u64 = lane.series.blocks.iter().map(|block| u64::from(block.rows)).sum();
+        let together = usize::try_from((VALUES_MAX / rows.max(1)).max(1)).unwrap_or(usize::MAX);
+        let mut pile = None;
+        for fields in fields.chunks(together) {
+            let mut blocks = lane.series.blocks.as_slice();
+            while !blocks.is_empty() {
+                let (columns, read) = read(&lane.reader, blocks, fields).await?;
+                blocks = &blocks[read..];
+                for (field, arrived) in fields.iter().zip(columns) {
+                    if arrived.times.is_empty() {
+                        continue;
+                    }
+                    key::join_into(&lane.series.key, &lane.schema.fields[field.0 as usize].name, &mut key);
+                    let at = match pile {
+                        Some(at) => at,
+                        None => *pile.insert(piles.find(&key)?),
+                    };
+                    piles.add(at, &key, &arrived)?;
+                    written += arrived.times.len() as u64;
+                }
+            }
+        }
+        lane.advance().await?;
+    }
+    piles.finish()?;
+    Ok(written)
+}
+
+/// The values of some fields in the first of these blocks: in all of them, unless they are too many for memory, which only
+/// happens to a field that is alone. Also how many blocks were read.
+async fn read(
+    reader: &TsmReader<PlainDisk>,
+    blocks: &[BlockEntry],
+    fields: &[FieldId],
+) -> Result<(Vec<Arrived>, usize)> {
+    let mut wanted = fields.to_vec();
+    wanted.sort_unstable();
+    let mut columns: Vec<Option<(Vec<i64>, Column)>> = vec![None; fields.len()];
+    let (mut count, mut rows) = (0, 0);
+    while count < blocks.len() && (rows < VALUES_MAX || fields.len() > 1) {
+        let run = reader.read_blocks(&blocks[count..], Wanted::Fields(&wanted)).await.map_err(told)?;
+        count += run.len();
+        for block in run {
+            rows += block.times.len() as u64;
+            for (field, column) in block.columns {
+                let Some(at) = fields.iter().position(|known| *known == field) else { continue };
+                let Arrived { times, values } = present(&block.times, column);
+                let column = Column { data: values, present: None };
+                match &mut columns[at] {
+                    Some((all, known)) => {
+                        all.extend_from_slice(&times);
+                        known.append(&column);
+                    }
+                    none => *none = Some((times, column)),
+                }
+            }
+        }
+    }
+    let arrived = |column: Option<(Vec<i64>, Column)>| match column {
+        Some((times, column)) => Arrived { times, values: column.data },
+        None => {
+            Arrived { times: Vec::new(), values: tidemark_engine::model::ColumnData::Boolean(Vec::new()) }
+        }
+    };
+    Ok((columns.into_iter().map(arrived).collect(), count))
+}
+
+/// The rows that have a value.
+fn present(times: &[i64], column: Column) -> Arrived {
+    match &column.present {
+        None => Arrived { times: times.to_vec(), values: column.data },
+        Some(bits) => {
+            let at: Vec<usize> = bits.ones().collect();
+            Arrived { times: at.iter().map(|&at| times[at]).collect(), values: picked(&column.data, &at) }
+        }
+    }
+}

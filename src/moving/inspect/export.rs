@@ -1,0 +1,145 @@
+//! Line protocol of all that is there, with the heading that `-import` reads.
+//!
+//! A shard with one file and no deletes is read as it is; else its files are made one first, in the folder for temporary files, so that
+//! every point comes once. Where that fails, because something is damaged, file after file comes as far as it can be read, the
+//! oldest first: whoever imports the lines in this order has the newest values. Of a server that was killed the write-ahead logs are
+//! brought into files before (in_wal.rs).
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+use std::rc::Rc;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures_lite::future::block_on;
+use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::tombstone::{Tombstone, masks};
+use tidemark_engine::compact::whole::whole_file;
+use tidemark_engine::tsm::{BlockCache, TsmReader};
+
+use super::super::{Result, named};
+use super::place::{Place, Shard};
+use super::scratch::Scratch;
+use super::{Damages, in_wal, rows};
+use crate::influxql::duration::format_duration_go;
+use crate::influxql::quote_ident;
+use crate::shell::export::{policy_statement, put_context};
+
+/// Whether nothing is damaged.
+pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
+    let scratch = Scratch::new()?;
+    if !place.is_backup {
+        in_wal::bring_into_files(place, &scratch.0)?;
+    }
+    let shards = place.shards()?;
+    let file: Box<dyn Write> = match path.filter(|path| *path != Path::new("-")) {
+        None => Box::new(io::stdout().lock()),
+        Some(path) => Box::new(File::create(path).map_err(named(path))?),
+    };
+    let mut out = BufWriter::with_capacity(1 << 20, file);
+    let mut damages = Damages::default();
+    place.damages.iter().for_each(|damage| damages.tell(damage));
+    let written = match is_compressed {
+        false => all(place, &shards, &scratch, &mut out, &mut damages),
+        true => {
+            let mut zipped = GzEncoder::new(&mut out, Compression::fast());
+            let written = all(place, &shards, &scratch, &mut zipped, &mut damages);
+            written.and_then(|()| zipped.finish().map(drop))
+        }
+    };
+    super::ended(written.and_then(|()| out.flush()))?;
+    Ok(damages.is_none())
+}
+
+fn all(
+    place: &Place,
+    shards: &[Shard],
+    scratch: &Scratch,
+    out: &mut dyn Write,
+    damages: &mut Damages,
+) -> io::Result<()> {
+    writeln!(out, "# DDL")?;
+    for database in &place.catalogue.databases {
+        writeln!(out, "CREATE DATABASE {}", quote_ident(&database.name))?;
+        for policy in &database.retention_policies {
+            let statement = policy_statement(
+                &database.name,
+                &policy.name,
+                &format_duration_go(policy.duration),
+                &policy.replica_n.to_string(),
+                &format_duration_go(policy.shard_group_duration),
+                database.default_retention_policy == policy.name,
+            );
+            writeln!(out, "{statement}")?;
+        }
+    }
+    writeln!(out, "# DML")?;
+    let mut context = None;
+    for shard in shards {
+        let Some(known) = &shard.known else {
+            eprintln!("note: left out: {}, which the catalogue does not know", shard.folder());
+            continue;
+        };
+        if context != Some(known.policy.id) {
+            put_context(out, &known.database.name, &known.policy.name)?;
+            context = Some(known.policy.id);
+        }
+        let made = scratch.0.join(format!("{}.tsm", shard.id));
+        export_shard(place, shard, &made.to_string_lossy(), out, damages)?;
+        let _ = fs::remove_file(&made);
+    }
+    Ok(())
+}
+
+/// `made`: where its files are made one.
+fn export_shard(
+    place: &Place,
+    shard: &Shard,
+    made: &str,
+    out: &mut dyn Write,
+    damages: &mut Damages,
+) -> io::Result<()> {
+    match block_on(whole_file(&place.disk, &shard.folder(), made)) {
+        Ok(None) => return Ok(()),
+        Ok(Some(file)) => return export_file(place, &file, &[], 0, out, damages),
+        // It is told where the files are read one by one.
+        Err(tidemark_engine::Error::Corrupted { .. } | tidemark_engine::Error::Io { .. }) => {}
+        Err(error) => return Err(io::Error::other(error.to_string())),
+    }
+    let Some(manifest) = place.manifest(shard, damages) else { return Ok(()) };
+    let tombstones = manifest.compile_tombstones().unwrap_or_default();
+    for file in &manifest.files {
+        let path = format!("{}/{}", shard.folder(), file_name(file.id));
+        export_file(place, &path, &tombstones, file.id, out, damages)?;
+    }
+    Ok(())
+}
+
+/// Writes the rows of a file that are not deleted.
+fn export_file(
+    place: &Place,
+    path: &str,
+    tombstones: &[Rc<Tombstone>],
+    id: u64,
+    out: &mut dyn Write,
+    damages: &mut Damages,
+) -> io::Result<()> {
+    let mut lines = Vec::new();
+    block_on(async {
+        let reader = match TsmReader::open(&place.disk, path, BlockCache::new(0)).await {
+            Ok(reader) => reader,
+            Err(error) => {
+                damages.tell(place.place_of(&error));
+                return Ok(());
+            }
+        };
+        rows::each(&reader, &mut |error| damages.tell(place.place_of(&error)), &mut |found| {
+            lines.clear();
+            let deleted: Vec<_> = masks(tombstones, id, found.key).map(|mask| mask.time).collect();
+            found.put_lines(|time| !deleted.iter().any(|deleted| deleted.contains(time)), &mut lines);
+            out.write_all(&lines)
+        })
+        .await
+    })
+}

@@ -1,0 +1,155 @@
+//! Everything is read and compared with its checksums: the catalogue, manifests, TSM files, types of fields, write-ahead logs.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Instant;
+
+use futures_lite::future::block_on;
+use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::manifest::{FileEntry, Manifest};
+use tidemark_engine::disk::Disk;
+use tidemark_engine::journal::{JournalOptions, Replay, ReplayReport};
+use tidemark_engine::pace::Pace;
+use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
+use tidemark_engine::wal::{WalOptions, WalReplay};
+
+use super::super::Result;
+use super::super::report::size;
+use super::Damages;
+use super::place::{Place, Shard, damage_text};
+
+/// Files and bytes that were read.
+#[derive(Default)]
+struct Read {
+    files: u64,
+    bytes: u64,
+}
+
+/// Whether nothing is damaged.
+pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
+    let (started, mut read, mut damages) = (Instant::now(), Read::default(), Damages::default());
+    place.damages.iter().for_each(|damage| damages.tell(damage));
+    let mut replayed = HashMap::new();
+    for of_group in shards.chunk_by(|a, b| a.group == b.group) {
+        let (before, files, bytes) = (damages.0, read.files, read.bytes);
+        for shard in of_group {
+            if let Some(manifest) = place.manifest(shard, &mut damages) {
+                for file in &manifest.files {
+                    check_file(place, shard, file, &mut read, &mut damages);
+                }
+                note_others(place, shard, &manifest);
+                replayed.insert(shard.id, manifest.replayed);
+            }
+        }
+        let group = of_group[0].group;
+        let types = block_on(read_journal(place, &format!("data/{group}/fields")));
+        tell_journal(place, types, &mut damages);
+        println!(
+            "{}, group {group}: {} files, {}, {}",
+            of_group[0].policy(),
+            read.files - files,
+            size(read.bytes - bytes),
+            match damages.0 - before {
+                0 => "sound".to_owned(),
+                damaged => format!("{damaged} damaged"),
+            }
+        );
+    }
+    if !place.is_backup {
+        for wal in place.numbers("wal")? {
+            block_on(check_wal(place, wal, &replayed, &mut damages));
+        }
+    }
+    println!(
+        "{} files, {} in {} s: {}",
+        read.files,
+        size(read.bytes),
+        started.elapsed().as_secs(),
+        match damages.0 {
+            0 => "everything is sound".to_owned(),
+            damaged => format!("{damaged} damaged"),
+        }
+    );
+    Ok(damages.is_none())
+}
+
+fn check_file(place: &Place, shard: &Shard, file: &FileEntry, read: &mut Read, damages: &mut Damages) {
+    let path = format!("{}/{}", shard.folder(), file_name(file.id));
+    read.files += 1;
+    block_on(async {
+        let reader = match TsmReader::open(&place.disk, &path, BlockCache::new(0)).await {
+            Ok(reader) => reader,
+            Err(error) => return damages.tell(place.place_of(&error)),
+        };
+        let meta = reader.meta();
+        if (meta.bytes, meta.rows) != (file.bytes, file.rows) {
+            let path = place.root.join(&path);
+            damages.tell(format!("{}: another file than the manifest names", path.display()));
+        }
+        let (mut scrub, pace) = (Scrub::new(reader), Pace::new());
+        while let Some(checked) = scrub.step(&pace).await {
+            match checked {
+                Ok(bytes) => read.bytes += bytes,
+                Err(error) => damages.tell(place.place_of(&error)),
+            }
+        }
+    });
+}
+
+/// Files that the manifest does not name are no damage: a kill leaves them, and the next start removes them.
+fn note_others(place: &Place, shard: &Shard, manifest: &Manifest) {
+    let named: BTreeSet<String> = manifest.files.iter().map(|file| file_name(file.id)).collect();
+    for entry in block_on(place.disk.list(&shard.folder())).unwrap_or_default() {
+        if entry.name != "manifest" && !named.contains(&entry.name) {
+            println!("note: {}/{} is not in use, {}", shard.folder(), entry.name, size(entry.length));
+        }
+    }
+}
+
+async fn read_journal(place: &Place, folder: &str) -> tidemark_engine::Result<ReplayReport> {
+    let mut replay = Replay::open(place.disk.clone(), folder, JournalOptions::growing()).await?;
+    while replay.next().await?.is_some() {}
+    Ok(replay.report().clone())
+}
+
+fn tell_journal(place: &Place, read: tidemark_engine::Result<ReplayReport>, damages: &mut Damages) {
+    match read {
+        Ok(report) => {
+            for damage in &report.damages {
+                damages.tell(format!("{}/{}", place.root.display(), damage_text(damage)));
+            }
+            damages.0 += report.damages_unlisted;
+        }
+        Err(error) => damages.tell(place.place_of(&error)),
+    }
+}
+
+/// `replayed`: of each shard, up to where which log is in its files.
+async fn check_wal(place: &Place, wal: u64, replayed: &HashMap<u64, Vec<(u64, u64)>>, damages: &mut Damages) {
+    let mut replay = match WalReplay::open(place.disk.clone(), wal, WalOptions::default()).await {
+        Ok(replay) => replay,
+        Err(error) => return damages.tell(place.place_of(&error)),
+    };
+    let mut waiting = 0;
+    loop {
+        match replay.next().await {
+            Ok(Some(group)) => {
+                for entry in &group.entries {
+                    let known = replayed.get(&entry.shard().0);
+                    let known = known.and_then(|known| known.iter().find(|(id, _)| *id == wal));
+                    waiting += u64::from(known.is_none_or(|(_, sequence)| group.sequence > *sequence));
+                }
+            }
+            Ok(None) => break,
+            Err(error) => {
+                damages.tell(place.place_of(&error));
+                break;
+            }
+        }
+    }
+    let report = replay.report().clone();
+    println!("write-ahead log {wal}: {} records, {waiting} entries that are in no file yet", report.records);
+    if let Some((file, offset)) = &report.torn {
+        println!("note: {file} is cut off at byte {offset}, as after a kill: that was not acknowledged");
+    }
+    tell_journal(place, Ok(report), damages);
+}

@@ -1,0 +1,335 @@
+//! `tidemarkd move-in`: takes over an InfluxDB 1.x.
+//!
+//! 1. What there is, and what it will take, is told.
+//! 2. Databases, policies and users come first, then the values, group by group, the newest first. Each goes beneath what the
+//!    server has.
+//! 3. Values beyond the span of their group come last, and so beneath all others.
+//! 4. Continuous queries, subscriptions and retention begin at the end.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tidemark_engine::model::TimeRange;
+
+use super::convert::{Piece, convert, uncovered_time};
+use super::flags::{Flags, Login};
+use super::groups::{Wanted, cover};
+use super::own_server::OwnServer;
+use super::source::{Source, SourceGroup};
+use super::target::Target;
+use super::work::{Record, Work};
+use super::{Result, catalogue, report};
+use crate::config::Effective;
+use crate::meta::{Command, Data, RetentionPolicyInfo};
+
+const HELP: &str = "\
+Takes over the data of an InfluxDB 1.x: databases, retention policies, users, continuous queries, subscriptions and every value.
+The source is only read. Ended at any moment, the same command goes on where it was.
+
+Usage: tidemarkd move-in [flags] SOURCE
+
+SOURCE is the folder of a stopped influxd (with meta, data and wal), its configuration file, or a folder with backups.
+
+    -config <path>
+            The configuration of the Tidemark server that takes the data over. It must be stopped; found as by run.
+    -host <host:port>
+            A Tidemark server that runs, instead: the data goes beneath what it has.
+    -catalogue
+            Databases, retention policies and users alone: the values come later.
+    -finish
+            With -host: continuous queries, subscriptions and retention begin, which rested until now.
+    -username <name>, -password <password>
+            An administrator of that server; also from INFLUX_USERNAME and INFLUX_PASSWORD.
+    -unsafeSsl
+            Take any certificate of an https server.
+    -work <path>
+            Where files are made: by default beside the data, or with -host in ./tidemark-move-in.
+    -plan
+            Tell what there is, and do nothing.
+
+The exit code is 0 when nothing is missing.
+";
+
+/// What was asked for on the command line.
+#[derive(Debug, Default)]
+struct Options {
+    source: PathBuf,
+    /// Of a stopped server.
+    config: Option<PathBuf>,
+    /// Of one that runs, if its host is named.
+    login: Login,
+    /// Where files are made.
+    work: Option<PathBuf>,
+    /// Tells what there is, and ends.
+    is_plan: bool,
+    /// Takes over databases, policies and users, and no values yet.
+    is_catalogue: bool,
+    /// Has what rested begin.
+    is_finish: bool,
+}
+
+impl Options {
+    /// `None`: help was asked for.
+    fn read(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<Option<Self>> {
+        let with_value = [&["config", "work"][..], &Login::VALUES].concat();
+        let switches = [&["catalogue", "finish", "plan"][..], &Login::SWITCHES].concat();
+        let Some(flags) = Flags::read(arguments, &with_value, &switches)? else {
+            return Ok(None);
+        };
+        let [source] = flags.places.as_slice() else {
+            return Err("name one SOURCE: the folder of an influxd, or its configuration file".to_owned());
+        };
+        let options = Self {
+            source: source.clone(),
+            config: flags.path("config").or_else(found_config),
+            login: Login::of(&flags),
+            work: flags.path("work"),
+            is_plan: flags.is_on("plan"),
+            is_catalogue: flags.is_on("catalogue"),
+            is_finish: flags.is_on("finish"),
+        };
+        match options.is_finish && options.login.host.is_empty() {
+            true => Err("-finish needs -host: on a stopped server nothing rests".to_owned()),
+            false => Ok(Some(options)),
+        }
+    }
+}
+
+/// Where the values that could not be taken over are listed, beside the folder of the move.
+const LEFT_OUT: &str = "left-out.txt";
+
+/// Runs a move to its end. 0: nothing is missing. `found_config`: where the configuration is when none is named.
+pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
+    let moved = Options::read(arguments, found_config).and_then(|options| match options {
+        Some(options) => run(&options),
+        None => {
+            print!("{HELP}");
+            Ok(true)
+        }
+    });
+    match moved {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("move-in: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Whether nothing is missing.
+fn run(options: &Options) -> Result<bool> {
+    let source = Source::open(&options.source)?;
+    let workers = std::thread::available_parallelism().map_or(1, usize::from);
+    if options.is_plan {
+        report::plan(&source, None, workers);
+        return Ok(true);
+    }
+    let config = Effective::load(options.config.as_deref(), |name| std::env::var(name).ok());
+    let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+    let folder = match (&options.work, options.login.host.as_str()) {
+        (Some(folder), _) => folder.clone(),
+        (None, "") => config.data.dir.join("move-in"),
+        (None, _) => PathBuf::from("tidemark-move-in"),
+    };
+    let work = Work::open(&folder)?;
+    let (server, connection) = match options.login.host.is_empty() {
+        true => {
+            let (server, connection) = OwnServer::start(options.config.as_deref(), &config, &folder)?;
+            (Some(server), connection)
+        }
+        false => (None, options.login.connection("")?),
+    };
+    let target = Target { connection };
+    let is_beside_writes = server.is_none();
+    let mut is_whole = true;
+    if options.is_catalogue {
+        is_whole = tell(catalogue::begin(&source.catalogue, &target, is_beside_writes)?);
+    } else if !options.is_finish {
+        report::plan(&source, Some(target.room()?), workers);
+        let moving = Move { source: &source, target: &target, work: &work, workers };
+        is_whole = moving.values(is_beside_writes, &folder)?;
+    }
+    if !is_beside_writes && !options.is_catalogue || options.is_finish {
+        let computed_until = if is_beside_writes { now_ns() } else { source.written_at };
+        is_whole &= tell(catalogue::finish(&source.catalogue, &target, computed_until)?);
+    } else if is_beside_writes {
+        println!("continuous queries, subscriptions and retention rest until `move-in -finish`");
+    }
+    if let Some(server) = server {
+        server.stop()?;
+    }
+    if is_whole {
+        work.remove()?;
+        if !options.is_catalogue && !options.is_finish {
+            println!("everything is there");
+        }
+    }
+    Ok(is_whole)
+}
+
+fn now_ns() -> i64 {
+    chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
+}
+
+/// Shows what became of the catalogue; whether nothing is missing.
+fn tell(outcome: catalogue::Outcome) -> bool {
+    outcome.notes.iter().for_each(|note| println!("note: {note}"));
+    outcome.lost.iter().for_each(|lost| println!("MISSING: {lost}"));
+    outcome.lost.is_empty()
+}
+
+struct Move<'a> {
+    source: &'a Source,
+    target: &'a Target,
+    work: &'a Work,
+    workers: usize,
+}
+
+impl Move<'_> {
+    /// Steps 2 and 3; whether nothing is missing.
+    fn values(&self, is_resting: bool, folder: &Path) -> Result<bool> {
+        let before = self.source.fingerprint();
+        self.work.begin(self.target.catalogue()?.cluster_id)?;
+        let mut is_whole = tell(catalogue::begin(&self.source.catalogue, self.target, is_resting)?);
+        is_whole &= self.source.missing.is_empty();
+        self.source.missing.iter().for_each(|missing| println!("MISSING: {missing}"));
+        let filled = self.source.groups.iter().filter(|group| group.files().next().is_some());
+        let spans: Vec<Wanted> = filled
+            .map(|group| Wanted {
+                database: group.database.clone(),
+                policy: group.policy.clone(),
+                time: group.time(),
+            })
+            .collect();
+        let data = cover(self.target, &spans)?;
+        let mut pieces = Vec::new();
+        for group in &self.source.groups {
+            let Some(policy) = data.retention_policy(&group.database, &group.policy) else { continue };
+            pieces.extend(pieces_within(group, policy, group.time()));
+        }
+        let mut done = self.convert(pieces, &data)?;
+
+        let (strays, data) = self.strays(&done)?;
+        if !strays.is_empty() {
+            println!("values beyond the span of their group:");
+            done.extend(self.convert(strays, &data)?);
+        }
+        let names: Vec<String> = done.iter().map(|(piece, _)| piece.name()).collect();
+        let records: Vec<_> = done.into_iter().map(|(piece, record)| (piece.group, record)).collect();
+        is_whole &= !report::table(&records);
+        let left_out = folder.with_file_name(format!(
+            "{}-{LEFT_OUT}",
+            folder.file_name().unwrap_or_default().to_string_lossy()
+        ));
+        if let Some(path) = self.work.gather_left_out(&names, &left_out)? {
+            println!("values that were left out, with the reason: {}", path.display());
+        }
+        if self.source.fingerprint() != before {
+            println!("MISSING: the source has changed meanwhile: stop influxd, and move in again");
+            is_whole = false;
+        }
+        Ok(is_whole)
+    }
+
+    /// Pieces for values that lie beyond the span of their group, and groups for them.
+    fn strays(&self, done: &[(Piece, Record)]) -> Result<(Vec<Piece>, Data)> {
+        let mut data = self.target.catalogue()?;
+        let mut pieces = Vec::new();
+        let mut seen = Vec::new();
+        for (piece, _) in done.iter().filter(|(_, record)| record.has_strays) {
+            let group = &piece.group;
+            if seen.contains(&group.id) {
+                continue;
+            }
+            seen.push(group.id);
+            let scratch = self.work.folder.join(piece.name());
+            loop {
+                let policy = data.retention_policy(&group.database, &group.policy);
+                let policy = policy.ok_or_else(|| format!("{}.{} is gone", group.database, group.policy))?;
+                let covered: Vec<TimeRange> = policy.live_groups().map(|group| group.range()).collect();
+                let Some(timestamp) = uncovered_time(group, &scratch, &covered)? else {
+                    let before = TimeRange::new(i64::MIN, group.start);
+                    let after = TimeRange::new(group.end, i64::MAX);
+                    pieces.extend(pieces_within(group, policy, before));
+                    pieces.extend(pieces_within(group, policy, after));
+                    break;
+                };
+                self.target.propose(&Command::CreateShardGroup {
+                    database: group.database.clone(),
+                    retention_policy: group.policy.clone(),
+                    timestamp,
+                    slices: 0,
+                    silent: Vec::new(),
+                })?;
+                data = self.target.catalogue()?;
+            }
+        }
+        Ok((pieces, data))
+    }
+
+    /// Carries pieces out, several at a time; those that were done before are told from their records.
+    fn convert(&self, pieces: Vec<Piece>, data: &Data) -> Result<Vec<(Piece, Record)>> {
+        let all = pieces.len();
+        let (jobs, waiting) = flume::unbounded();
+        let (results, finished) = flume::unbounded::<(Piece, Result<Record>, Duration)>();
+        let mut done = Vec::with_capacity(all);
+        for piece in pieces {
+            let known = self.work.record(&piece.name());
+            match known.filter(|record| record.fingerprint == piece.group.fingerprint()) {
+                Some(record) => done.push((piece, record)),
+                None => _ = jobs.send(piece),
+            }
+        }
+        drop(jobs);
+        if !done.is_empty() {
+            println!("{} of {all} were done before", done.len());
+        }
+        let mut failed = None;
+        std::thread::scope(|scope| {
+            for _ in 0..self.workers.min(waiting.len()) {
+                let (waiting, results) = (waiting.clone(), results.clone());
+                scope.spawn(move || {
+                    while let Ok(piece) = waiting.try_recv() {
+                        let started = Instant::now();
+                        let converted = convert(&piece, self.target, data, self.work);
+                        let _ = results.send((piece, converted, started.elapsed()));
+                    }
+                });
+            }
+            drop(results);
+            while let Ok((piece, converted, took)) = finished.recv() {
+                match converted {
+                    Ok(record) => {
+                        report::progress(done.len() + 1, all, &piece.group, &record, took);
+                        done.push((piece, record));
+                    }
+                    Err(error) => {
+                        // What is under way ends; nothing new begins.
+                        drop(waiting.drain());
+                        failed.get_or_insert(format!("{}: {error}", piece.group.name()));
+                    }
+                }
+            }
+        });
+        match failed {
+            None => Ok(done),
+            Some(error) => Err(format!("{error}\nthe same command goes on where this one ended")),
+        }
+    }
+}
+
+/// What a group has within `time`, by the server's groups.
+fn pieces_within(group: &SourceGroup, policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<Piece> {
+    if group.files().next().is_none() {
+        return Vec::new();
+    }
+    let piece = |target: &Arc<crate::meta::ShardGroupInfo>| Piece {
+        group: group.clone(),
+        target: Arc::clone(target),
+        time: target.range().intersect(&time),
+    };
+    policy.groups_in(time).map(piece).collect()
+}

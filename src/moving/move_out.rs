@@ -1,0 +1,253 @@
+//! `tidemarkd move-out`: the way back, of a stopped server or of a backup. Writes a folder that influxd 1.x starts on: `meta/meta.db`, and a TSM file or more for each
+//! shard. It makes all else itself.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use futures_lite::future::block_on;
+use tidemark_engine::compact::whole::whole_file;
+use tidemark_engine::disk::plain::PlainDisk;
+
+use super::backup::{catalogue_of, has_all};
+use super::flags::Flags;
+use super::influxdb_files;
+use super::own_server::OwnServer;
+use super::owner::create_folder;
+use super::target::{Patience, Target};
+use super::work::Work;
+use super::{Result, named};
+use crate::config::Effective;
+use crate::influxdb::catalogue as theirs;
+use crate::meta::store::stopped;
+use crate::meta::{Data, Privilege, SubscriptionMode};
+
+const HELP: &str = "\
+Writes the data of a stopped server as the folder of an influxd 1.x: databases, retention policies, users, continuous queries,
+subscriptions and every value. Nothing of this server changes.
+
+Usage: tidemarkd move-out [flags] FOLDER
+
+FOLDER is new, or empty. influxd starts on it with [meta] dir = FOLDER/meta, [data] dir = FOLDER/data, wal-dir = FOLDER/wal.
+
+    -config <path>
+            The configuration of the Tidemark server; found as by run.
+    -backup <folder>
+            Of a backup instead, which `tidemarkd backup` has written: of a cluster it has everything.
+";
+
+/// The cost of a bcrypt hash that influxd makes.
+const BCRYPT_COST: u32 = 10;
+
+/// Runs it to its end.
+pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
+    let flags = match Flags::read(arguments, &["config", "backup"], &[]) {
+        Ok(Some(flags)) => flags,
+        Ok(None) => {
+            print!("{HELP}");
+            return ExitCode::SUCCESS;
+        }
+        Err(error) => return failed(&error),
+    };
+    let [folder] = flags.places.as_slice() else {
+        return failed("name one FOLDER, which is new or empty");
+    };
+    let moved = match flags.path("backup") {
+        Some(backup) => of_backup(&backup, folder),
+        None => of_server(folder, flags.path("config").or_else(found_config).as_deref()),
+    };
+    match moved {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => failed(&error),
+    }
+}
+
+fn failed(error: &str) -> ExitCode {
+    eprintln!("move-out: {error}");
+    ExitCode::FAILURE
+}
+
+/// Whether nothing is missing.
+fn of_server(folder: &Path, config_path: Option<&Path>) -> Result<bool> {
+    refuse_full(folder)?;
+    let config = Effective::load(config_path, |name| std::env::var(name).ok());
+    let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+    let known = block_on(stopped::read(PlainDisk::new(&*config.meta.dir), "journal"));
+    if known.data.nodes.len() > 1 {
+        return Err("this node has a part of a cluster's data: copy all of it with `tidemarkd backup -host HOST:PORT COPY`, then \
+                    `tidemarkd move-out -backup COPY FOLDER`"
+            .to_owned());
+    }
+    let work = Work::open(&config.data.dir.join("move-out"))?;
+    // Its start reads the WAL, and what that has goes into files: at its end there may be no time for very much.
+    let (server, connection) = OwnServer::start(config_path, &config, &work.folder)?;
+    let target = Target { connection };
+    let data = target.catalogue()?;
+    let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
+    for group in policies.flat_map(|policy| policy.live_groups()) {
+        group.shards.iter().try_for_each(|shard| target.files(group, shard, 0, Patience::Usual).map(drop))?;
+    }
+    server.stop()?;
+    write(&data, &config.data.dir, &work.folder, folder)?;
+    work.remove().map(|()| true)
+}
+
+fn of_backup(backup: &Path, folder: &Path) -> Result<bool> {
+    refuse_full(folder)?;
+    let data = catalogue_of(backup)?;
+    let is_whole = has_all(backup, &data);
+    // The backup stays as it is: what is made on the way stands beside the result.
+    let scratch = folder.join("on-the-way");
+    create_folder(&scratch).map_err(named(&scratch))?;
+    write(&data, backup, &scratch, folder)?;
+    fs::remove_dir_all(&scratch).map_err(named(&scratch))?;
+    Ok(is_whole)
+}
+
+fn refuse_full(folder: &Path) -> Result<()> {
+    let is_empty = fs::read_dir(folder).map_or(true, |mut entries| entries.next().is_none());
+    if is_empty { Ok(()) } else { Err(format!("{} is not empty", folder.display())) }
+}
+
+fn write(data: &Data, root: &Path, scratch: &Path, folder: &Path) -> Result<()> {
+    let owner = create_folder(folder).map_err(named(folder))?;
+    let scratch = std::path::absolute(scratch).map_err(named(scratch))?;
+    let written = write_values(data, root, &scratch.to_string_lossy(), folder)?;
+    for (database, policy, values) in &written {
+        println!("{database}.{policy}: {values} values");
+    }
+    let (catalogue, locked_out) = catalogue(data)?;
+    let meta = folder.join("meta");
+    fs::create_dir_all(&meta).map_err(named(&meta))?;
+    let path = meta.join("meta.db");
+    fs::write(&path, catalogue.to_bytes()).map_err(named(&path))?;
+    if !locked_out.is_empty() {
+        println!(
+            "influxd cannot check the passwords that these users got here, set new ones: {}",
+            locked_out.join(", ")
+        );
+    }
+    owner.map_or(Ok(()), |owner| owner.take_all(folder)).map_err(named(folder))
+}
+
+/// A file or more for each group that has values, one group after the other; how many values each policy has. `root` holds the shards
+/// as a server's data folder does; in `scratch` below it files are made on the way.
+pub fn write_values(
+    data: &Data,
+    root: &Path,
+    scratch: &str,
+    folder: &Path,
+) -> Result<Vec<(String, String, u64)>> {
+    let disk = PlainDisk::new(root);
+    let mut all = Vec::new();
+    for database in &data.databases {
+        for policy in &database.retention_policies {
+            let mut sum = 0;
+            for group in policy.live_groups() {
+                let mut files = Vec::new();
+                for shard in &group.shards {
+                    let own = format!("data/{}/{}", group.id, shard.id);
+                    let made = format!("{scratch}/{}.tsm", shard.id);
+                    let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
+                    files.extend(file);
+                }
+                let place =
+                    folder.join("data").join(&database.name).join(&policy.name).join(group.id.0.to_string());
+                fs::create_dir_all(&place).map_err(named(&place))?;
+                sum += block_on(influxdb_files::write(&disk, &files, &place))?;
+                for made in files.iter().filter(|file| !file.starts_with("data/")) {
+                    fs::remove_file(root.join(made)).map_err(named(root))?;
+                }
+            }
+            all.push((database.name.clone(), policy.name.clone(), sum));
+        }
+    }
+    Ok(all)
+}
+
+/// The catalogue in their words, and the users whose password influxd cannot check.
+pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
+    let mut locked_out = Vec::new();
+    let mut users = Vec::new();
+    for user in &data.users {
+        let hash = match user.hash.starts_with("$2") {
+            true => user.hash.clone(),
+            false => {
+                locked_out.push(user.name.clone());
+                // Of a password that nobody knows.
+                let unknown: [u8; 32] = std::array::from_fn(|_| fresh_byte());
+                bcrypt::hash(unknown.map(|byte| byte | 1), BCRYPT_COST).map_err(|error| error.to_string())?
+            }
+        };
+        let privileges = user.privileges.iter().map(|(database, privilege)| theirs::Privilege {
+            database: database.clone(),
+            privilege: match privilege {
+                Privilege::None => 0,
+                Privilege::Read => 1,
+                Privilege::Write => 2,
+                Privilege::All => 3,
+            },
+        });
+        users.push(theirs::User {
+            name: user.name.clone(),
+            hash,
+            admin: user.admin,
+            privileges: privileges.collect(),
+        });
+    }
+    let databases = data.databases.iter().map(|database| theirs::Database {
+        name: database.name.clone(),
+        default_policy: database.default_retention_policy.clone(),
+        policies: database.retention_policies.iter().map(|policy| policy_of(policy)).collect(),
+        continuous_queries: database
+            .continuous_queries
+            .iter()
+            .map(|query| theirs::ContinuousQuery { name: query.name.clone(), query: query.query.clone() })
+            .collect(),
+    });
+    let catalogue = theirs::Catalogue {
+        term: 1,
+        index: data.index,
+        cluster_id: data.cluster_id,
+        databases: databases.collect(),
+        users,
+        last_node_id: 0,
+        last_group_id: data.last_shard_group_id,
+        last_shard_id: data.last_shard_group_id,
+    };
+    Ok((catalogue, locked_out))
+}
+
+/// A byte of the standard library's random keys.
+fn fresh_byte() -> u8 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(0) as u8
+}
+
+/// A group has one shard there, which gets the group's number.
+fn policy_of(policy: &crate::meta::RetentionPolicyInfo) -> theirs::Policy {
+    let groups = policy.live_groups().map(|group| theirs::Group {
+        id: group.id.0,
+        start: group.start,
+        end: group.end,
+        deleted_at: 0,
+        shards: vec![theirs::Shard { id: group.id.0 }],
+    });
+    let subscriptions = policy.subscriptions.iter().map(|subscription| theirs::Subscription {
+        name: subscription.name.clone(),
+        mode: match subscription.mode {
+            SubscriptionMode::All => "ALL".to_owned(),
+            SubscriptionMode::Any => "ANY".to_owned(),
+        },
+        destinations: subscription.destinations.clone(),
+    });
+    theirs::Policy {
+        name: policy.name.clone(),
+        duration: policy.duration,
+        group_duration: policy.shard_group_duration,
+        replicas: policy.replica_n,
+        groups: groups.collect(),
+        subscriptions: subscriptions.collect(),
+    }
+}

@@ -1,0 +1,87 @@
+//! A backup as `influxd restore -portable` takes it: `TIME.manifest` (JSON), `TIME.meta`, and `TIME.s<shard>.tar.gz` for each shard
+//! that has values.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::move_out::{catalogue, write_values};
+use super::{Result, named};
+use crate::influxdb::catalogue::PortableCatalogue;
+use crate::meta::Data;
+
+/// Writes what a copy of ours has into `folder`; the users whose password influxd cannot check.
+pub fn write(data: &Data, copy: &Path, folder: &Path) -> Result<Vec<String>> {
+    let unpacked = copy.join("influxdb");
+    write_values(data, copy, ".", &unpacked)?;
+    let time = chrono::Utc::now().format("%Y%m%dT%H%M%SZ").to_string();
+    let mut files = Vec::new();
+    for database in &data.databases {
+        for policy in &database.retention_policies {
+            for group in policy.live_groups() {
+                let place = format!("{}/{}/{}", database.name, policy.name, group.id);
+                let (shard, name) =
+                    (unpacked.join("data").join(&place), format!("{time}.s{}.tar.gz", group.id));
+                if fs::read_dir(&shard).map_err(named(&shard))?.next().is_none() {
+                    continue;
+                }
+                let path = folder.join(&name);
+                let size = archive(&shard, &place, &path).map_err(named(&path))?;
+                files.push(json!({
+                    "database": database.name,
+                    "policy": policy.name,
+                    "shardID": group.id.0,
+                    "fileName": name,
+                    "size": size,
+                    "lastModified": 0,
+                }));
+            }
+        }
+    }
+    let (catalogue, locked_out) = catalogue(data)?;
+    let inner = catalogue.encode_to_vec();
+    let (size, name) = (inner.len(), format!("{time}.meta"));
+    let outer = PortableCatalogue { data: inner, last_node_id: 0 };
+    let path = folder.join(&name);
+    fs::write(&path, outer.encode_to_vec()).map_err(named(&path))?;
+    let meta = json!({ "fileName": name, "size": size });
+    let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
+    let path = folder.join(format!("{time}.manifest"));
+    fs::write(&path, manifest.to_string()).map_err(named(&path))?;
+    Ok(locked_out)
+}
+
+/// Packs a shard's files under their place; the bytes before they are compressed.
+fn archive(shard: &Path, place: &str, path: &Path) -> io::Result<u64> {
+    let zipped = GzEncoder::new(BufWriter::new(File::create(path)?), Compression::fast());
+    let mut tar = tar::Builder::new(Counted { to: zipped, bytes: 0 });
+    for entry in fs::read_dir(shard)? {
+        let entry = entry?;
+        tar.append_path_with_name(entry.path(), Path::new(place).join(entry.file_name()))?;
+    }
+    let Counted { to, bytes } = tar.into_inner()?;
+    to.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    Ok(bytes)
+}
+
+struct Counted<W> {
+    to: W,
+    bytes: u64,
+}
+
+impl<W: Write> Write for Counted<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.to.write(bytes)?;
+        self.bytes += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}

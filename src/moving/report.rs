@@ -1,0 +1,111 @@
+//! What the person at the terminal sees.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::source::{Source, SourceGroup};
+use super::survey::{Survey, survey};
+use super::work::{Moved, Record};
+
+/// Values of one core in a second, at least: what is told beforehand is rather too long.
+const VALUES_PER_SECOND: u64 = 8_000_000;
+
+/// Bytes of a value in files of InfluxDB, about.
+const VALUE_BYTES: u64 = 4;
+
+/// New files take less than this part of the old ones' bytes.
+const ROOM_PART: u64 = 2;
+
+/// Before anything is written.
+pub fn plan(source: &Source, room: Option<u64>, workers: usize) {
+    let catalogue = &source.catalogue;
+    println!("{} databases, {} users", catalogue.databases.len(), catalogue.users.len());
+    for database in &catalogue.databases {
+        for policy in &database.policies {
+            let of_policy =
+                |group: &&SourceGroup| group.database == database.name && group.policy == policy.name;
+            let groups = source.groups.iter().filter(of_policy);
+            let (count, bytes) =
+                groups.fold((0, 0), |(count, bytes), group| (count + 1, bytes + group.bytes()));
+            println!("  {}.{}: {count} groups of shards, {}", database.name, policy.name, size(bytes));
+        }
+    }
+    let bytes: u64 = source.groups.iter().map(SourceGroup::bytes).sum();
+    let Survey { values, damages } = survey(&source.groups);
+    // Of archives only the bytes are known.
+    let values = if values == 0 { bytes / VALUE_BYTES } else { values };
+    let seconds = values / VALUES_PER_SECOND / workers.max(1) as u64;
+    let room = room.map_or_else(String::new, |room| format!(", {} are free", size(room)));
+    println!(
+        "about {values} values in {}: the new files take up to {}{room}; about {}",
+        size(bytes),
+        size(bytes / ROOM_PART),
+        time(Duration::from_secs(seconds + 1))
+    );
+    damages.iter().for_each(|damage| println!("damaged: {damage}"));
+    source.notes.iter().for_each(|note| println!("note: {note}"));
+}
+
+/// A group is done.
+pub fn progress(done: usize, all: usize, group: &SourceGroup, record: &Record, took: Duration) {
+    let values: u64 = record.measurements.iter().map(|moved| moved.values).sum();
+    println!("[{done}/{all}] {}: {values} values in {}", group.name(), time(took));
+}
+
+/// Sums up by measurement what the pieces came to, and says what is missing; whether anything is.
+pub fn table(records: &[(SourceGroup, Record)]) -> bool {
+    let mut all: BTreeMap<(String, String, String), Moved> = BTreeMap::new();
+    for (group, record) in records {
+        for moved in &record.measurements {
+            let measurement = String::from_utf8_lossy(&moved.measurement).into_owned();
+            let sum = all.entry((group.database.clone(), group.policy.clone(), measurement)).or_default();
+            sum.values += moved.values;
+            sum.left_out += moved.left_out;
+            sum.sum = sum.sum.wrapping_add(moved.sum);
+        }
+    }
+    println!(
+        "\n{:>15} {:>15} {:>10}  {:16}  measurement",
+        "values there", "values here", "left out", "checksum"
+    );
+    for ((database, policy, measurement), moved) in &all {
+        println!(
+            "{:>15} {:>15} {:>10}  {:016x}  {database}.{policy}.{measurement}",
+            moved.values + moved.left_out,
+            moved.values,
+            moved.left_out,
+            moved.sum
+        );
+    }
+    let values: u64 = all.values().map(|moved| moved.values).sum();
+    let left_out: u64 = all.values().map(|moved| moved.left_out).sum();
+    println!("{:>15} {values:>15} {left_out:>10}  {:16}  in all", values + left_out, "");
+    let mut told: Vec<&String> = records.iter().flat_map(|(_, record)| &record.notes).collect();
+    told.sort();
+    told.dedup();
+    told.iter().for_each(|note| println!("note: {note}"));
+    let mut lost: Vec<&String> = records.iter().flat_map(|(_, record)| &record.lost).collect();
+    lost.sort();
+    lost.dedup();
+    lost.iter().for_each(|lost| println!("MISSING: {lost}"));
+    left_out > 0 || !lost.is_empty()
+}
+
+/// Bytes in a unit that suits them.
+pub fn size(bytes: u64) -> String {
+    match bytes {
+        ..10_000 => format!("{bytes} bytes"),
+        10_000..10_000_000 => format!("{} KB", bytes / 1_000),
+        10_000_000..10_000_000_000 => format!("{} MB", bytes / 1_000_000),
+        _ => format!("{} GB", bytes / 1_000_000_000),
+    }
+}
+
+fn time(took: Duration) -> String {
+    match took.as_secs() {
+        ..2 => format!("{:.1} s", took.as_secs_f64()),
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} minutes", seconds / 60),
+        seconds => format!("{} hours", seconds / 3_600),
+    }
+}

@@ -1,0 +1,120 @@
+//! Rows → TSM files of ours: at least one for each shard that gets any.
+//!
+//! A file wants its series in the order of their keys. A source mostly gives them so; where it does not (`t=a!b` comes before `t=a`
+//! there, and a key may have been sent in another form than the canonical one), what is late goes into a second file.
+
+use smallvec::SmallVec;
+use tidemark_engine::codec::Temperature;
+use tidemark_engine::disk::plain::PlainDisk;
+use tidemark_engine::model::{Column, FieldType};
+use tidemark_engine::tsm::{FieldId, TsmWriter};
+
+use super::Result;
+use crate::meta::data::shard_position;
+
+/// Of rows with so many the fields need no allocation.
+pub const FIELDS: usize = 8;
+
+/// Files of a shard that are written at the same time. What fits into none begins another in the place of the first.
+const PILES_MAX: usize = 4;
+
+/// Memory of a writer, mostly for the tags of its series, from which on its file ends and the next one begins.
+const WRITER_BYTES_MAX: usize = 24 << 20;
+
+pub struct Slices {
+    disk: PlainDisk,
+    /// How the names of its files begin.
+    name: String,
+    shards: Vec<Vec<Pile>>,
+    /// The shard and the pile of the series under way.
+    at: (usize, usize),
+    files: Vec<SliceFile>,
+    begun: usize,
+}
+
+struct Pile {
+    writer: TsmWriter<PlainDisk>,
+    file: SliceFile,
+    last_key: Vec<u8>,
+}
+
+/// A finished file for a shard, given by its position in the group.
+#[derive(Debug, Clone)]
+pub struct SliceFile {
+    pub shard: usize,
+    pub name: String,
+    /// Of two files with the same series, the later one holds.
+    pub number: usize,
+}
+
+fn told(error: tidemark_engine::Error) -> String {
+    error.to_string()
+}
+
+impl Slices {
+    pub fn new(disk: PlainDisk, name: &str, shards: usize) -> Self {
+        let shards = (0..shards).map(|_| Vec::new()).collect();
+        Self { disk, name: name.to_owned(), shards, at: (0, 0), files: Vec::new(), begun: 0 }
+    }
+
+    /// Begins a series.
+    pub async fn begin(&mut self, key: &[u8], hash: u64) -> Result<()> {
+        let shard = shard_position(hash, self.shards.len());
+        let fitting = self.shards[shard].iter().position(|pile| pile.last_key.as_slice() < key);
+        let at = match fitting {
+            Some(at) if self.shards[shard][at].writer.memory_bytes() <= WRITER_BYTES_MAX => at,
+            None if self.shards[shard].len() < PILES_MAX => {
+                let pile = self.new_pile(shard).await?;
+                self.shards[shard].push(pile);
+                self.shards[shard].len() - 1
+            }
+            full => {
+                let at = full.unwrap_or(0);
+                let next = self.new_pile(shard).await?;
+                let pile = std::mem::replace(&mut self.shards[shard][at], next);
+                self.finish_pile(pile).await?;
+                at
+            }
+        };
+        self.at = (shard, at);
+        let pile = &mut self.shards[shard][at];
+        pile.last_key.clear();
+        pile.last_key.extend_from_slice(key);
+        pile.writer.begin_series(key).map_err(told)
+    }
+
+    /// Adds rows to the series under way.
+    pub async fn write(&mut self, times: &[i64], columns: &[(&[u8], FieldType, &Column)]) -> Result<()> {
+        let writer = &mut self.shards[self.at.0][self.at.1].writer;
+        let columns: SmallVec<[(FieldId, &Column); FIELDS]> = columns
+            .iter()
+            .map(|(name, field_type, column)| (writer.field(name, *field_type), *column))
+            .collect();
+        writer.write_rows(times, &columns).await.map_err(told)
+    }
+
+    async fn new_pile(&mut self, shard: usize) -> Result<Pile> {
+        let number = self.begun;
+        self.begun += 1;
+        let name = format!("{}-{number}.tsm", self.name);
+        let writer = TsmWriter::create(&self.disk, &name, Temperature::Hot).await.map_err(told)?;
+        Ok(Pile { writer, file: SliceFile { shard, name, number }, last_key: Vec::new() })
+    }
+
+    async fn finish_pile(&mut self, pile: Pile) -> Result<()> {
+        // No versions: what a server has is newer.
+        if pile.writer.finish((0, 0), (0, 0)).await.map_err(told)?.is_some() {
+            self.files.push(pile.file);
+        }
+        Ok(())
+    }
+
+    /// Ends all files; the newest first, as each is to go beneath those before it.
+    pub async fn finish(mut self) -> Result<Vec<SliceFile>> {
+        for pile in std::mem::take(&mut self.shards).into_iter().flatten() {
+            self.finish_pile(pile).await?;
+        }
+        self.files.sort_by_key(|file| std::cmp::Reverse(file.number));
+        Ok(self.files)
+    }
+}

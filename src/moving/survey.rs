@@ -1,0 +1,49 @@
+//! What the files of a source hold, told from their indexes: how many values about, and which indexes are damaged. Backups are
+//! looked at when they are unpacked.
+
+use std::path::Path;
+
+use super::source::SourceGroup;
+use crate::influxdb::Damage;
+use crate::influxdb::block::{Block, Decoder};
+use crate::influxdb::tsm_file::{TsmFile, Window};
+
+/// Values of a block that is not the last of its key.
+const BLOCK_VALUES: u64 = 1000;
+
+/// Last blocks of a file that are looked into: all others are taken to have as many values on average.
+const SAMPLES: u64 = 64;
+
+#[derive(Debug, Default)]
+pub struct Survey {
+    pub values: u64,
+    pub damages: Vec<Damage>,
+}
+
+pub fn survey(groups: &[SourceGroup]) -> Survey {
+    let mut survey = Survey::default();
+    for path in groups.iter().flat_map(|group| &group.shards).flat_map(|shard| &shard.tsm) {
+        match values_of(path) {
+            Ok(values) => survey.values += values,
+            Err(damage) => survey.damages.push(damage),
+        }
+    }
+    survey
+}
+
+fn values_of(path: &Path) -> Result<u64, Damage> {
+    let (file, mut window, mut times) = (TsmFile::open(path)?, Window::default(), Vec::new());
+    let mut keys = file.keys();
+    let (mut whole, mut last, mut sampled) = (0, 0, 0);
+    while keys.next()? {
+        whole += keys.entries.len() as u64 - 1;
+        last += 1;
+        if let Some(entry) = keys.entries.last().filter(|_| last <= SAMPLES) {
+            // Whether it is damaged is found when it is moved.
+            let block = window.block(&file, entry).ok().and_then(|bytes| Block::open(bytes).ok());
+            let read = block.map(|block| Decoder::default().times(block.times, &mut times));
+            sampled += u64::from(read.is_some_and(|read| read.is_ok()));
+        }
+    }
+    Ok(whole * BLOCK_VALUES + last * times.len() as u64 / sampled.max(1))
+}

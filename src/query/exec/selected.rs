@@ -1,0 +1,141 @@
+//! One selector that brings other columns along: `last(x), *`, `max(x), host`.
+//!
+//! 1. Cores tell from statistics and newest rows alone at which time each tag set has its point.
+//! 2. Only rows of those times are read with all their columns. The selector chooses among them as among all: what it would
+//!    choose is there, and rows of one time keep their order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use hashbrown::HashSet;
+use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanOutput, ScanRequest};
+
+use super::lanes::Way;
+use super::merge::{Merged, MergedScan};
+use super::series_limit::{Chosen, TagSets};
+use crate::query::control::Control;
+use crate::query::error::Result;
+use crate::query::functions::reduce::Reduce;
+use crate::query::plan::rewrite::time_range;
+use crate::query::plan::types::Type;
+use crate::query::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource};
+use crate::query::source::DataSource;
+
+/// Most times that are read each by itself: every one is a question to the cores.
+const TIMES_MAX: usize = 128;
+/// Where there are more, the parts of the range that are read.
+const PARTS_MAX: usize = 8;
+/// Most tag sets that are remembered with their times; of more, the whole range between the first and the last is read.
+const TAG_SETS_MAX: usize = 10_000;
+
+/// The way to read for a plan's selector, where it is one whose points bring something along.
+pub fn way(plan: &Plan) -> Option<Way> {
+    let [call] = plan.calls.as_slice() else { return None };
+    let CallNode::Reduce { function, from: CallInput::Column(column), windows, .. } = &call.node else {
+        return None;
+    };
+    let kind = match function {
+        Reduce::First => PartialKind::First,
+        Reduce::Last => PartialKind::Last,
+        Reduce::Min => PartialKind::Min,
+        Reduce::Max => PartialKind::Max,
+        _ => return None,
+    };
+    let is_whole = windows.interval.is_none() && (windows.start, windows.end) == plan.read;
+    let has_slimit = plan.slimit > 0 || plan.soffset > 0;
+    if plan.aux.is_empty() || !is_whole || has_slimit || plan.inputs[*column].kind == Type::Tag {
+        return None;
+    }
+    // Rows of one series that come from several sources are merged in an order that depends on all of them.
+    let mut names: HashSet<&[u8]> = HashSet::new();
+    let is_alone = plan.sources.iter().all(|source| match source {
+        PlannedSource::Measurement(scan) => names.insert(&scan.at.schema.measurement),
+        PlannedSource::Subquery(_) => false,
+    });
+    is_alone.then_some(Way::Selected { column: *column, kind })
+}
+
+/// What is read, in parts; `request` is that for all rows.
+pub async fn parts<D: DataSource>(
+    source: &D,
+    scan: &MeasurementScan,
+    plan: &Plan,
+    control: &Control,
+    request: &ScanRequest,
+    (column, kind): (usize, PartialKind),
+) -> Result<Vec<(ScanRequest, Option<Rc<TagSets>>)>> {
+    let Some(position) = scan.positions[column] else { return Ok(Vec::new()) };
+    let question = ScanRequest {
+        columns: vec![request.columns[position].clone()],
+        output: ScanOutput::Partials { window: None, calls: vec![PartialCall { column: 0, kind }] },
+        ..request.clone()
+    };
+    let streams = source.scan(&scan.at.place, &question).await?;
+    let mut points = MergedScan::new(streams, request.descending, vec![kind]);
+    let mut by_time: BTreeMap<i64, TagSets> = BTreeMap::new();
+    let (mut first, mut last, mut count) = (i64::MAX, i64::MIN, 0);
+    while let Some(found) = points.next().await? {
+        let Merged::Partials { group, partials, .. } = found else { continue };
+        let Some(&time) = partials.first().and_then(|partial| partial.times.first()) else { continue };
+        (first, last, count) = (first.min(time), last.max(time), count + 1);
+        if count <= TAG_SETS_MAX {
+            by_time.entry(time).or_default().insert(group.values);
+        }
+    }
+    control.scanned(points.peak_bytes());
+    Ok(match count {
+        0 => Vec::new(),
+        count if count > TAG_SETS_MAX => {
+            vec![(ScanRequest { time: time_range(first, last), ..request.clone() }, None)]
+        }
+        _ => {
+            let chosen = joined(by_time).into_iter().map(|((first, last), tag_sets)| {
+                let chosen = Chosen { time: time_range(first, last), tag_sets: Rc::new(tag_sets) };
+                (chosen.narrowed(request, plan), Some(chosen.tag_sets))
+            });
+            chosen.collect()
+        }
+    })
+}
+
+/// Times as ranges with their tag sets: each alone, or where they are too many parted at the widest gaps.
+fn joined(by_time: BTreeMap<i64, TagSets>) -> Vec<((i64, i64), TagSets)> {
+    let parts_max = if by_time.len() <= TIMES_MAX { TIMES_MAX } else { PARTS_MAX };
+    let times: Vec<i64> = by_time.keys().copied().collect();
+    let mut gaps: Vec<(u64, i64)> =
+        times.windows(2).map(|pair| (pair[1].abs_diff(pair[0]), pair[1])).collect();
+    gaps.sort_unstable_by(|a, b| b.cmp(a));
+    let starts: BTreeSet<i64> = gaps.into_iter().take(parts_max - 1).map(|(_, start)| start).collect();
+    let mut parts: Vec<((i64, i64), TagSets)> = Vec::new();
+    for (time, tag_sets) in by_time {
+        match parts.last_mut().filter(|_| !starts.contains(&time)) {
+            Some((range, held)) => {
+                range.1 = time;
+                held.extend(tag_sets);
+            }
+            None => parts.push(((time, time), tag_sets)),
+        }
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_times_are_read_alone_and_many_in_parts_around_the_widest_gaps() {
+        let host = |at: i64| vec![at.to_string().into_bytes()];
+        let by_time = |times: &mut dyn Iterator<Item = i64>| {
+            times.map(|at| (at, TagSets::from([host(at)]))).collect::<BTreeMap<_, _>>()
+        };
+        let few = joined(by_time(&mut [5, 6, 1_000].into_iter()));
+        let ranges: Vec<_> = few.iter().map(|(range, sets)| (*range, sets.len())).collect();
+        assert_eq!(ranges, [((5, 5), 1), ((6, 6), 1), ((1_000, 1_000), 1)]);
+        // A thousand hosts that report now, and one that went silent long ago.
+        let many = joined(by_time(&mut [7].into_iter().chain(1_000_000..1_001_000)));
+        assert_eq!(many.len(), PARTS_MAX);
+        assert_eq!(many[0], ((7, 7), TagSets::from([host(7)])));
+        assert_eq!(many.iter().map(|(_, sets)| sets.len()).sum::<usize>(), 1_001);
+    }
+}

@@ -1,0 +1,244 @@
+//! Calls: which function each is, over which windows it runs, and what it reads.
+
+use tidemark_engine::model::FieldType;
+
+use super::Planner;
+use super::inputs::Inputs;
+use super::types::{Type, type_of};
+use crate::influxql::ast::{Call, Expr, Fill};
+use crate::query::error::{QueryError, Result};
+use crate::query::functions::holt_winters::HoltWinters;
+use crate::query::functions::reduce::Reduce;
+use crate::query::functions::technical::{Technical, Warmup};
+use crate::query::functions::transform::Transform;
+use crate::query::window::{MAX_TIME, MIN_TIME, Windows};
+
+/// One call of the select list.
+#[derive(Debug)]
+pub struct CallPlan {
+    pub node: CallNode,
+    /// Its result type.
+    pub output: FieldType,
+}
+
+#[derive(Debug)]
+pub enum CallNode {
+    Reduce {
+        function: Reduce,
+        from: CallInput,
+        windows: Windows,
+        /// Result times are window starts.
+        at_window: bool,
+        /// `None`: windows without points are left out.
+        fill: Option<Fill>,
+        /// `top` and `bottom` with tags: best point per combination of these inputs first.
+        per: Vec<usize>,
+    },
+    Transform {
+        transform: Transform,
+        from: CallInput,
+        windows: Windows,
+    },
+    HoltWinters {
+        wanted: HoltWinters,
+        from: CallInput,
+    },
+}
+
+#[derive(Debug)]
+pub enum CallInput {
+    /// A position in [`super::Plan::inputs`].
+    Column(usize),
+    Call(Box<CallPlan>),
+}
+
+impl Planner<'_> {
+    /// The plan of a call, and of those within it; `None` when there is nothing for it to read.
+    pub(super) fn call(
+        &self,
+        call: &Call,
+        windows: Windows,
+        selector: bool,
+        inputs: &mut Inputs,
+    ) -> Result<Option<CallPlan>> {
+        let integer = |at: usize| match call.args.get(at) {
+            Some(Expr::Integer(value)) => *value,
+            _ => 0,
+        };
+        let unit = |default: i64| match call.args.get(1) {
+            Some(Expr::Duration(unit)) => *unit,
+            _ => default,
+        };
+        let every = windows.interval.map(|interval| interval.every);
+        let Some(argument) = call.args.first() else { return Ok(None) };
+        let name = call.name.as_str();
+
+        let transform = match name {
+            "derivative" | "non_negative_derivative" => Some(Transform::Derivative {
+                unit: unit(every.unwrap_or(1_000_000_000)),
+                non_negative: name != "derivative",
+            }),
+            "difference" | "non_negative_difference" => {
+                Some(Transform::Difference { non_negative: name != "difference" })
+            }
+            "moving_average" => Some(Transform::MovingAverage { size: integer(1).max(1) as usize }),
+            "cumulative_sum" => Some(Transform::CumulativeSum),
+            "elapsed" => Some(Transform::Elapsed { unit: unit(1) }),
+            "integral" => Some(Transform::Integral { unit: unit(1_000_000_000) }),
+            _ => {
+                let hold = call.args.get(2).map(|_| integer(2)).filter(|hold| *hold >= 0);
+                let warmup = match call.args.get(3) {
+                    Some(Expr::String(text)) if text == "simple" => Some(Warmup::Simple),
+                    Some(Expr::String(text)) if text == "exponential" => Some(Warmup::Exponential),
+                    Some(Expr::String(_)) => Some(Warmup::None),
+                    _ => None,
+                };
+                Technical::by_name(name, integer(1).max(1) as usize, hold.map(|hold| hold as usize), warmup)
+                    .map(Transform::Technical)
+            }
+        };
+        if let Some(transform) = transform {
+            let mut wide = windows;
+            if let Some(every) = every
+                && !matches!(transform, Transform::CumulativeSum | Transform::Integral { .. })
+            {
+                // The first window's result needs the window before it. InfluxDB reads one window more, however many
+                // a moving average is over.
+                if self.resolved.compiled.ascending {
+                    if wide.start > MIN_TIME {
+                        wide.start = wide.start.saturating_sub(every).max(MIN_TIME);
+                    }
+                } else if wide.end < MAX_TIME {
+                    wide.end = wide.end.saturating_add(every).min(MAX_TIME);
+                }
+            }
+            let Some((from, input)) = self.from(argument, wide, inputs)? else { return Ok(None) };
+            if !transform.accepts(input) {
+                return Err(unsupported(name, input));
+            }
+            let output = transform.output(input);
+            return Ok(Some(CallPlan {
+                node: CallNode::Transform { transform, from, windows: wide },
+                output,
+            }));
+        }
+        if name.starts_with("holt_winters") {
+            let Some((from, input)) = self.from(argument, windows, inputs)? else { return Ok(None) };
+            if !matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned) {
+                return Err(unsupported(name, input));
+            }
+            let wanted = HoltWinters {
+                horizon: integer(1).clamp(0, 1 << 20) as usize,
+                season: integer(2).clamp(0, 1 << 20) as usize,
+                with_fit: name == "holt_winters_with_fit",
+                interval: every.unwrap_or(1),
+            };
+            return Ok(Some(CallPlan {
+                node: CallNode::HoltWinters { wanted, from },
+                output: FieldType::Float,
+            }));
+        }
+
+        let function = match name {
+            "count" => Reduce::Count,
+            "sum" => Reduce::Sum,
+            "mean" => Reduce::Mean,
+            "spread" => Reduce::Spread,
+            "min" => Reduce::Min,
+            "max" => Reduce::Max,
+            "first" => Reduce::First,
+            "last" => Reduce::Last,
+            "median" => Reduce::Median,
+            "mode" => Reduce::Mode,
+            "stddev" => Reduce::Stddev,
+            "distinct" => Reduce::Distinct,
+            "percentile" => Reduce::Percentile(match call.args.get(1) {
+                Some(Expr::Number(percentile)) => *percentile,
+                _ => integer(1) as f64,
+            }),
+            "sample" => Reduce::Sample(integer(1).clamp(1, 1 << 24) as usize),
+            "top" => Reduce::Top(integer(call.args.len() - 1).clamp(1, 1 << 24) as usize),
+            "bottom" => Reduce::Bottom(integer(call.args.len() - 1).clamp(1, 1 << 24) as usize),
+            _ => return Err(QueryError::statement(format!("undefined function {name}()"))),
+        };
+        let Some((from, input)) = self.from(argument, windows, inputs)? else { return Ok(None) };
+        if !function.accepts(input) {
+            return Err(unsupported(name, input));
+        }
+        let own_times = matches!(function, Reduce::Sample(_) | Reduce::Top(_) | Reduce::Bottom(_));
+        let unfilled = own_times || matches!(function, Reduce::Distinct);
+        let mut per = Vec::new();
+        if matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && call.args.len() > 2 {
+            for argument in &call.args[1..call.args.len() - 1] {
+                if let Expr::VarRef(var) = argument {
+                    per.push(inputs.position(&var.name, self.kind(var)));
+                }
+            }
+        }
+        let at_window =
+            !own_times && (matches!(function, Reduce::Distinct) || !selector || windows.interval.is_some());
+        let fill = match self.resolved.compiled.fill {
+            Fill::None => None,
+            _ if unfilled || windows.interval.is_none() => None,
+            Fill::Null if matches!(function, Reduce::Count) => Some(Fill::Integer(0)),
+            fill => Some(fill),
+        };
+        let output = function.output(input);
+        Ok(Some(CallPlan {
+            node: CallNode::Reduce { function, from, windows, at_window, fill, per },
+            output,
+        }))
+    }
+
+    fn from(
+        &self,
+        argument: &Expr,
+        windows: Windows,
+        inputs: &mut Inputs,
+    ) -> Result<Option<(CallInput, FieldType)>> {
+        match argument {
+            Expr::VarRef(var) => {
+                let kind = self.kind(var);
+                let Some(field_type) = kind.field_type() else { return Ok(None) };
+                Ok(Some((CallInput::Column(inputs.position(&var.name, kind)), field_type)))
+            }
+            Expr::Call(call) => {
+                if type_of(argument, &|var| self.kind(var))? == Type::Unknown {
+                    return Ok(None);
+                }
+                let Some(inner) = self.call(call, windows, false, inputs)? else { return Ok(None) };
+                let output = inner.output;
+                Ok(Some((CallInput::Call(Box::new(inner)), output)))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+/// Has the time that is read take in what a call looks at.
+pub(super) fn widen(node: &CallNode, read: &mut (i64, i64)) {
+    let (windows, from) = match node {
+        CallNode::Reduce { windows, from, .. } | CallNode::Transform { windows, from, .. } => {
+            (Some(windows), from)
+        }
+        CallNode::HoltWinters { from, .. } => (None, from),
+    };
+    if let Some(windows) = windows {
+        read.0 = read.0.min(windows.start);
+        read.1 = read.1.max(windows.end);
+    }
+    if let CallInput::Call(inner) = from {
+        widen(&inner.node, read);
+    }
+}
+
+fn unsupported(name: &str, input: FieldType) -> QueryError {
+    let of = match input {
+        FieldType::Float => "float",
+        FieldType::Integer => "integer",
+        FieldType::Unsigned => "unsigned",
+        FieldType::Boolean => "boolean",
+        FieldType::String => "string",
+    };
+    QueryError::statement(format!("unsupported {name} iterator type: *query.{of}InterruptIterator"))
+}

@@ -1,0 +1,106 @@
+//! The newest warnings and errors of the log, for people who look at the server from elsewhere. One per process; every thread adds to it.
+
+use std::fmt::{Debug, Write};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::Layer;
+use tracing_subscriber::layer::Context;
+
+use crate::cores::Warning;
+
+/// Lines kept; the oldest make room.
+const LINES_MAX: usize = 200;
+
+/// A channel that nobody empties: its bound is the room there is.
+#[derive(Clone)]
+pub struct Recent {
+    sender: flume::Sender<Warning>,
+    receiver: flume::Receiver<Warning>,
+}
+
+impl Default for Recent {
+    fn default() -> Self {
+        let (sender, receiver) = flume::bounded(LINES_MAX);
+        Self { sender, receiver }
+    }
+}
+
+impl Recent {
+    fn add(&self, mut line: Warning) {
+        while let Err(flume::TrySendError::Full(back)) = self.sender.try_send(line) {
+            let _ = self.receiver.try_recv();
+            line = back;
+        }
+    }
+
+    /// The oldest first. Lines that come in meanwhile may stand before others.
+    pub fn list(&self) -> Vec<Warning> {
+        let lines: Vec<_> = self.receiver.drain().collect();
+        lines.iter().cloned().for_each(|line| self.add(line));
+        lines
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Recent {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut parts = Parts::default();
+        event.record(&mut parts);
+        let time_ms =
+            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
+        let is_error = *event.metadata().level() == Level::ERROR;
+        self.add(Warning { time_ms, is_error, text: parts.text, fields: parts.fields });
+    }
+}
+
+/// An event taken apart.
+#[derive(Default)]
+struct Parts {
+    text: String,
+    fields: Vec<(&'static str, String)>,
+}
+
+impl Visit for Parts {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        match field.name() {
+            "message" => _ = write!(self.text, "{value:?}"),
+            name => self.fields.push((name, format!("{value:?}"))),
+        }
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        match field.name() {
+            "message" => self.text.push_str(value),
+            name => self.fields.push((name, value.to_owned())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing_subscriber::layer::SubscriberExt;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_lines_are_kept_with_their_fields() {
+        let recent = Recent::default();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(recent.clone()), || {
+            for at in 0..LINES_MAX + 5 {
+                tracing::warn!(at, query = %"SELECT 1", "slow query");
+            }
+            tracing::error!("the end");
+        });
+        for _ in 0..2 {
+            let lines = recent.list();
+            assert_eq!(lines.len(), LINES_MAX);
+            assert_eq!(
+                (lines[0].text.as_str(), &lines[0].fields[0]),
+                ("slow query", &("at", "6".to_owned()))
+            );
+            assert_eq!(lines[0].fields[1], ("query", "SELECT 1".to_owned()));
+            assert!(lines.last().is_some_and(|line| line.is_error && line.text == "the end"));
+        }
+    }
+}

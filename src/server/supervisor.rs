@@ -1,0 +1,49 @@
+//! Tells systemd how far the server is: a unit of `Type=notify` counts as started when the server says so.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+/// What systemd waits for.
+pub const READY: &str = "READY=1";
+pub const STOPPING: &str = "STOPPING=1";
+
+/// Does nothing where no supervisor asks for it. A server that cannot say so serves all the same.
+pub fn tell(state: &str) {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    if let Err(error) = send(&socket, state) {
+        tracing::warn!(%error, ?socket, state, "the supervisor cannot be told");
+    }
+}
+
+/// A name that begins with `@` is in the abstract namespace, any other one is a path.
+fn send(socket: &OsStr, state: &str) -> io::Result<()> {
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(|_| ())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_supervisor_is_told_by_path_and_by_abstract_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("notify");
+        let name = format!("tidemark-{}", path.display());
+        let by_path = UnixDatagram::bind(&path).unwrap();
+        let by_name = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+        for (socket, given) in [(by_path, path.into_os_string()), (by_name, format!("@{name}").into())] {
+            send(&given, READY).unwrap();
+            let mut told = [0; 64];
+            let bytes = socket.recv(&mut told).unwrap();
+            assert_eq!(&told[..bytes], READY.as_bytes());
+        }
+        assert!(send(OsStr::new("/nowhere/notify"), READY).is_err());
+    }
+}

@@ -1,0 +1,214 @@
+//! `-export`: everything, or one database, as a file that `-import` takes here and in `influx`: statements that make databases and
+//! retention policies, then line protocol.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::Value;
+
+use super::answer::{Series, plain};
+use super::connection::{Ask, Connection};
+use super::flags::Flags;
+use super::format::{Format, SchemaSource, Surroundings, formatter};
+use super::query::schema_source;
+use super::session::Session;
+use crate::influxql::quote_ident;
+
+type Result<T = ()> = std::result::Result<T, String>;
+
+/// Rows of an answer's piece.
+const CHUNK_ROWS: u64 = 10_000;
+
+/// Writes to the file that the flags name, or to standard output.
+pub fn run(session: &Session, flags: &Flags) -> Result {
+    let told = |error: io::Error| format!("{}: {error}", flags.path);
+    let file: Box<dyn Write> = match flags.path.as_str() {
+        "" | "-" => Box::new(io::stdout().lock()),
+        path => Box::new(File::create(path).map_err(told)?),
+    };
+    let mut out = BufWriter::new(file);
+    if flags.compressed {
+        let mut zipped = GzEncoder::new(out, Compression::fast());
+        export(&session.connection, &flags.database, &mut zipped)?;
+        out = zipped.finish().map_err(told)?;
+    } else {
+        export(&session.connection, &flags.database, &mut out)?;
+    }
+    out.flush().map_err(told)
+}
+
+/// A policy with its database; the statements that make both come first.
+struct Place {
+    database: String,
+    policy: String,
+}
+
+fn export(connection: &Connection, database: &str, out: &mut dyn Write) -> Result {
+    let told = |error: io::Error| error.to_string();
+    let databases = match database {
+        "" => column(&rows(connection, "SHOW DATABASES")?, 0),
+        database => vec![database.to_owned()],
+    };
+    writeln!(out, "# DDL").map_err(told)?;
+    let mut places = Vec::new();
+    for database in databases {
+        let name = quote_ident(&database);
+        writeln!(out, "CREATE DATABASE {name}").map_err(told)?;
+        for series in rows(connection, &format!("SHOW RETENTION POLICIES ON {name}"))? {
+            for row in &series.values {
+                let text = |at: usize| row.get(at).map(plain).unwrap_or_default();
+                let (policy, is_default) = (text(0), text(4) == "true");
+                let statement =
+                    policy_statement(&database, &policy, &text(1), &text(3), &text(2), is_default);
+                writeln!(out, "{statement}").map_err(told)?;
+                places.push(Place { database: database.clone(), policy });
+            }
+        }
+    }
+    writeln!(out, "# DML").map_err(told)?;
+    for place in &places {
+        export_policy(connection, place, out)?;
+    }
+    Ok(())
+}
+
+/// Makes a retention policy of a database that was just made. Durations as SHOW RETENTION POLICIES has them.
+pub fn policy_statement(
+    database: &str,
+    policy: &str,
+    lasts: &str,
+    copies: &str,
+    group_lasts: &str,
+    is_default: bool,
+) -> String {
+    // A new database has one of this name already.
+    let verb = if policy == "autogen" { "ALTER" } else { "CREATE" };
+    format!(
+        "{verb} RETENTION POLICY {} ON {} DURATION {} REPLICATION {copies} SHARD DURATION {group_lasts}{}",
+        quote_ident(policy),
+        quote_ident(database),
+        duration(lasts),
+        if is_default { " DEFAULT" } else { "" }
+    )
+}
+
+/// What the lines that follow are of.
+pub fn put_context(out: &mut dyn Write, database: &str, policy: &str) -> io::Result<()> {
+    writeln!(out, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")
+}
+
+/// For ever has a word of its own.
+fn duration(text: &str) -> &str {
+    if text == "0s" { "INF" } else { text }
+}
+
+fn export_policy(connection: &Connection, place: &Place, out: &mut dyn Write) -> Result {
+    put_context(out, &place.database, &place.policy).map_err(|error| error.to_string())?;
+    let database = quote_ident(&place.database);
+    for name in column(&rows(connection, &format!("SHOW MEASUREMENTS ON {database}"))?, 0) {
+        let source = format!("{database}.{}.{}", quote_ident(&place.policy), quote_ident(&name));
+        let changing = changing_fields(connection, place, &name)?;
+        if changing.is_empty() {
+            export_rows(connection, place, &source, schema_source, out)?;
+            continue;
+        }
+        // A question has one type for a field: these are asked for by group of shards, in which there is no other.
+        for time in group_times(connection, place)? {
+            let within = format!("{source} WHERE {time}");
+            let schema = |connection: &Connection, ask: &Ask| {
+                let (connection, within, changing) = (connection.clone(), within.clone(), changing.clone());
+                let mut known = schema_source(&connection, ask);
+                let source: SchemaSource = Box::new(move |measurement| {
+                    let mut schema = known(measurement);
+                    for field in &changing {
+                        schema.integers.remove(field);
+                        let letter = letter_within(&connection, field, &within);
+                        schema.integers.extend(letter.map(|letter| (field.clone(), letter)));
+                    }
+                    schema
+                });
+                source
+            };
+            export_rows(connection, place, &within, schema, out)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes all rows of a source, which may go on with a condition.
+fn export_rows(
+    connection: &Connection,
+    place: &Place,
+    source: &str,
+    schema: impl Fn(&Connection, &Ask) -> SchemaSource,
+    out: &mut dyn Write,
+) -> Result {
+    let told = |error: io::Error| error.to_string();
+    let ask = Ask {
+        text: format!("SELECT *::field FROM {source} GROUP BY *"),
+        database: place.database.clone(),
+        epoch: "ns".to_owned(),
+        chunked: true,
+        chunk_size: CHUNK_ROWS,
+        ..Ask::default()
+    };
+    let schema = Some(schema(connection, &ask));
+    let surroundings = Surroundings { pretty: false, width: None, is_terminal: false, schema };
+    let mut lines = formatter(Format::Line, surroundings);
+    for answer in connection.query(&ask).map_err(|failure| failure.to_string())? {
+        let answer = answer.map_err(|failure| failure.to_string())?;
+        if let Some(error) = answer.first_error() {
+            return Err(format!("{}: {error}", ask.text));
+        }
+        lines.answer(answer, out).map_err(told)?;
+    }
+    lines.finish(out).map_err(told)
+}
+
+/// Fields of a measurement that have several types, each in groups of shards of its own.
+fn changing_fields(connection: &Connection, place: &Place, measurement: &str) -> Result<Vec<String>> {
+    let (database, policy) = (quote_ident(&place.database), quote_ident(&place.policy));
+    let from = quote_ident(measurement);
+    let mut fields =
+        column(&rows(connection, &format!("SHOW FIELD KEYS ON {database} FROM {policy}.{from}"))?, 0);
+    fields.sort_unstable();
+    let several = fields.chunk_by(|a, b| a == b).filter(|same| same.len() > 1);
+    Ok(several.map(|same| same[0].clone()).collect())
+}
+
+/// Conditions, one for each group of shards of a policy.
+fn group_times(connection: &Connection, place: &Place) -> Result<Vec<String>> {
+    let groups = rows(connection, "SHOW SHARD GROUPS").map_err(|error| {
+        format!("a field has several types, which only an administrator can export: {error}")
+    })?;
+    let text = |row: &[Value], at: usize| row.get(at).map(plain).unwrap_or_default();
+    let rows = groups.iter().flat_map(|series| &series.values);
+    let of_policy = rows.filter(|row| text(row, 1) == place.database && text(row, 2) == place.policy);
+    Ok(of_policy.map(|row| format!("time >= '{}' AND time < '{}'", text(row, 3), text(row, 4))).collect())
+}
+
+/// The letter after numbers of a field there: a plan names its type.
+fn letter_within(connection: &Connection, field: &str, source: &str) -> Option<char> {
+    let plan = rows(connection, &format!("EXPLAIN SELECT {} FROM {source}", quote_ident(field))).ok()?;
+    let lines = column(&plan, 0);
+    match lines.iter().find_map(|line| line.strip_prefix("AUXILIARY FIELDS: "))?.rsplit("::").next()? {
+        "integer" => Some('i'),
+        "unsigned" => Some('u'),
+        _ => None,
+    }
+}
+
+fn rows(connection: &Connection, statement: &str) -> Result<Vec<Series>> {
+    let ask = Ask { text: statement.to_owned(), ..Ask::default() };
+    let answer = connection.query_whole(&ask).map_err(|failure| failure.to_string())?;
+    match answer.first_error() {
+        Some(error) => Err(format!("{statement}: {error}")),
+        None => Ok(answer.results.into_iter().flat_map(|result| result.series).collect()),
+    }
+}
+
+fn column(series: &[Series], at: usize) -> Vec<String> {
+    series.iter().flat_map(|series| &series.values).filter_map(|row| Some(plain(row.get(at)?))).collect()
+}

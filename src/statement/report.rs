@@ -1,0 +1,184 @@
+//! What each node tells of itself to people who look at the cluster: as JSON, which only the console reads. Whoever is asked
+//! passes the others' texts on as they are.
+
+use std::time::Duration;
+
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value, json};
+use tidemark_engine::model::NodeId;
+use tidemark_engine::model::coded::{Coded, Malformed, take_byte};
+use tidemark_engine::together::together;
+
+use super::running::{Question, name_of, queries_here};
+use super::statistics::merged;
+use crate::cluster::{Call, NodeState};
+use crate::cores::Cores;
+use crate::meta::{Data, NodeInfo};
+use crate::query::source::peers::Peers;
+use crate::stats::{self, history};
+
+/// Who has not answered by then is shown as silent.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// Statements told of a node: beyond the first hundreds nobody looks.
+const STATEMENTS_TOLD_MAX: usize = 200;
+
+/// What is asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// How the node is, and how it was since a time (ms).
+    Health { since_ms: i64 },
+    /// What its log says that somebody should see.
+    Warnings,
+    /// What statements cost.
+    Statements,
+    /// What runs, with the memory it holds.
+    Queries,
+}
+
+impl Coded for Topic {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Health { since_ms } => {
+                out.push(1);
+                since_ms.put(out);
+            }
+            Self::Warnings => out.push(2),
+            Self::Statements => out.push(3),
+            Self::Queries => out.push(4),
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(match take_byte(bytes)? {
+            1 => Self::Health { since_ms: Coded::take(bytes)? },
+            2 => Self::Warnings,
+            3 => Self::Statements,
+            4 => Self::Queries,
+            _ => return Err(Malformed("topic of a report")),
+        })
+    }
+}
+
+/// What this node tells.
+pub async fn here(cores: &Cores, topic: Topic) -> String {
+    let told = match topic {
+        Topic::Health { since_ms } => health(cores, since_ms).await,
+        Topic::Warnings => warnings(cores).await,
+        Topic::Statements => statements(cores).await,
+        Topic::Queries => queries(cores).await,
+    };
+    told.to_string()
+}
+
+async fn health(cores: &Cores, since_ms: i64) -> Value {
+    let metrics = stats::metrics(&stats::of_all_cores(cores).await);
+    let past = cores.remembered(since_ms).await.unwrap_or_default().samples;
+    let now: Map<String, Value> = metrics
+        .iter()
+        .map(|metric| (metric.name.clone(), json!(metric.values.iter().sum::<u64>())))
+        .chain(stats::process().into_iter().map(|(name, _, value)| (name.to_owned(), json!(value))))
+        .collect();
+    let free_bytes = past.last().and_then(|(_, numbers)| numbers.last()).copied().unwrap_or_default();
+    let this_moment = (cores.runtime().wall_ns() / 1_000_000, history::sample(&metrics, free_bytes));
+    json!({
+        "version": env!("CARGO_PKG_VERSION"),
+        "cores": cores.count(),
+        "troubles": cores.troubles().await,
+        "now": now,
+        "columns": history::columns().collect::<Vec<_>>(),
+        "samples": past,
+        "sample": this_moment,
+    })
+}
+
+async fn warnings(cores: &Cores) -> Value {
+    let told = cores.remembered(i64::MAX).await.unwrap_or_default().warnings;
+    let told = told.into_iter().map(|warning| {
+        let fields: Map<String, Value> =
+            warning.fields.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
+        json!({ "time": warning.time_ms, "error": warning.is_error, "text": warning.text, "fields": fields })
+    });
+    told.collect()
+}
+
+async fn statements(cores: &Cores) -> Value {
+    let asked =
+        (0..cores.count()).map(|core| async move { cores.statement_stats(core).await.unwrap_or_default() });
+    let all = merged(together(asked.collect()).await.into_iter().flatten());
+    let told = all.into_iter().take(STATEMENTS_TOLD_MAX).map(|stats| {
+        json!({
+            "text": stats.text, "database": stats.database, "calls": stats.calls, "errors": stats.errors,
+            "total_ns": stats.total_ns, "longest_ns": stats.longest_ns, "memory": stats.memory_bytes,
+            "last": stats.last_ms,
+        })
+    });
+    told.collect()
+}
+
+async fn queries(cores: &Cores) -> Value {
+    let told = queries_here(cores).await.unwrap_or_default().into_iter().map(|query| {
+        json!({
+            "id": query.id, "text": query.text, "database": query.database, "ns": query.duration_ns,
+            "killed": query.is_killed, "memory": query.memory_bytes,
+        })
+    });
+    told.collect()
+}
+
+/// One node's way to the reports of all.
+pub struct Reports {
+    cores: Cores,
+    peers: Peers,
+}
+
+impl Reports {
+    pub fn new(cores: Cores, peers: Peers) -> Self {
+        Self { cores, peers }
+    }
+
+    /// A JSON list with an element for each node: its id, names and state, and what it tells, `null` of one that does not answer.
+    pub async fn of_all_nodes(&self, data: &Data, topic: Topic) -> String {
+        let asked = data.nodes.iter().map(|node| self.of_node(node, topic)).collect();
+        format!("[{}]", together(asked).await.join(","))
+    }
+
+    async fn of_node(&self, node: &NodeInfo, topic: Topic) -> String {
+        let is_this = node.id == NodeId(self.cores.node());
+        let told =
+            if is_this { Some(here(&self.cores, topic).await) } else { self.ask(node.id, topic).await };
+        let state = match self.peers.nodes().map(|nodes| nodes.state(node.id)) {
+            _ if told.is_none() => "silent",
+            Some(NodeState::Late) if !is_this => "late",
+            _ => "up",
+        };
+        let head = json!({
+            "id": node.id.0, "host": name_of(node), "http": node.http_address, "this": is_this, "state": state,
+        });
+        let head = head.to_string();
+        format!("{},\"told\":{}}}", &head[..head.len() - 1], told.as_deref().unwrap_or("null"))
+    }
+
+    async fn ask(&self, node: NodeId, topic: Topic) -> Option<String> {
+        use tidemark_engine::model::coded::bytes_of;
+        let question = bytes_of(&Question::Tell(topic));
+        let answer = self.peers.nodes()?.call(node, Call::Core, question, ANSWER_MAX).await.ok()?;
+        let text = String::from_utf8(answer).ok()?;
+        serde_json::from_str::<IgnoredAny>(&text).is_ok().then_some(text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_engine::model::coded::{bytes_of, whole};
+
+    use super::*;
+
+    #[test]
+    fn topics_come_back() {
+        for topic in [Topic::Health { since_ms: -5 }, Topic::Warnings, Topic::Statements, Topic::Queries] {
+            assert_eq!(whole(&bytes_of(&topic)), Ok(topic));
+        }
+        assert!(whole::<Topic>(&[9]).is_err());
+    }
+}

@@ -1,0 +1,114 @@
+//! What statements cost since the start: by database, and by text without literals. One per core; ends with it.
+
+use std::cell::RefCell;
+
+use hashbrown::HashMap;
+
+use crate::cores::StatementStats;
+use crate::influxql::without_literals;
+
+/// Texts kept on a core. When there are more, the one that cost least so far makes room: what keeps the server busy stays.
+const STATEMENTS_MAX: usize = 500;
+
+#[derive(Default)]
+pub struct Statistics {
+    /// By database and text.
+    known: RefCell<HashMap<(String, String), StatementStats>>,
+}
+
+/// How one statement went.
+pub struct Run {
+    pub took_ns: u64,
+    pub memory_bytes: u64,
+    pub is_failed: bool,
+    pub ended_ms: i64,
+}
+
+impl Statistics {
+    /// `text` is the statement as lists show it.
+    pub fn note(&self, database: &str, text: &str, run: &Run) {
+        let mut known = self.known.borrow_mut();
+        let key = (database.to_owned(), without_literals(text));
+        if known.len() >= STATEMENTS_MAX && !known.contains_key(&key) {
+            let cheapest = known.iter().min_by_key(|(_, stats)| stats.total_ns).map(|(key, _)| key.clone());
+            cheapest.and_then(|key| known.remove(&key));
+        }
+        let stats = known.entry(key).or_insert_with_key(|(database, text)| StatementStats {
+            database: database.clone(),
+            text: text.clone(),
+            ..StatementStats::default()
+        });
+        stats.calls += 1;
+        stats.errors += u64::from(run.is_failed);
+        stats.total_ns += run.took_ns;
+        stats.longest_ns = stats.longest_ns.max(run.took_ns);
+        stats.memory_bytes = stats.memory_bytes.max(run.memory_bytes);
+        stats.last_ms = stats.last_ms.max(run.ended_ms);
+    }
+
+    pub fn list(&self) -> Vec<StatementStats> {
+        self.known.borrow().values().cloned().collect()
+    }
+}
+
+/// The statistics of all cores as those of one, the costliest first.
+pub fn merged(of_cores: impl IntoIterator<Item = StatementStats>) -> Vec<StatementStats> {
+    let mut all: HashMap<(String, String), StatementStats> = HashMap::new();
+    for stats in of_cores {
+        match all.entry((stats.database.clone(), stats.text.clone())) {
+            hashbrown::hash_map::Entry::Vacant(entry) => _ = entry.insert(stats),
+            hashbrown::hash_map::Entry::Occupied(mut entry) => {
+                let sum = entry.get_mut();
+                sum.calls += stats.calls;
+                sum.errors += stats.errors;
+                sum.total_ns += stats.total_ns;
+                sum.longest_ns = sum.longest_ns.max(stats.longest_ns);
+                sum.memory_bytes = sum.memory_bytes.max(stats.memory_bytes);
+                sum.last_ms = sum.last_ms.max(stats.last_ms);
+            }
+        }
+    }
+    let mut all: Vec<_> = all.into_values().collect();
+    all.sort_by(|a, b| b.total_ns.cmp(&a.total_ns).then_with(|| a.text.cmp(&b.text)));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(took_ns: u64, is_failed: bool) -> Run {
+        Run { took_ns, memory_bytes: took_ns * 2, is_failed, ended_ms: took_ns as i64 }
+    }
+
+    #[test]
+    fn statements_that_differ_in_literals_alone_are_one() {
+        let (one, other) = (Statistics::default(), Statistics::default());
+        one.note("db", "SELECT v FROM m WHERE host = 'a' AND time > now() - 1h", &run(10, false));
+        one.note("db", "SELECT v FROM m WHERE host = 'b' AND time > now() - 5m", &run(30, true));
+        other.note("db", "SELECT v FROM m WHERE host = 'c' AND time > now() - 5m", &run(20, false));
+        other.note("db", "SHOW DATABASES", &run(1, false));
+        let all = merged(one.list().into_iter().chain(other.list()));
+        let want = StatementStats {
+            text: "SELECT v FROM m WHERE host = ? AND time > now() - ?".into(),
+            database: "db".into(),
+            calls: 3,
+            errors: 1,
+            total_ns: 60,
+            longest_ns: 30,
+            memory_bytes: 60,
+            last_ms: 30,
+        };
+        assert_eq!((all.len(), &all[0]), (2, &want));
+    }
+
+    #[test]
+    fn what_cost_least_makes_room() {
+        let statistics = Statistics::default();
+        for at in 0..STATEMENTS_MAX as u64 + 10 {
+            statistics.note("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false));
+        }
+        let all = merged(statistics.list());
+        assert_eq!((all.len(), all[0].total_ns), (STATEMENTS_MAX, 1_000));
+    }
+}

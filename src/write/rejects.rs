@@ -1,0 +1,260 @@
+//! What was refused on its way in, for whoever looks after the server: lines that are no points, and points that may not be stored.
+//!
+//! Whoever takes writes says how each went. What was refused waits here, within bounds, until a task of its own has looked through it line
+//! by line, long after the sender has his answer; core 0 keeps what it finds. One per core; ends with the writer it belongs to.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::rc::Rc;
+
+use tidemark_net::socket::Peer;
+
+use super::refused::{RefusedLine, refused_lines, refused_points};
+use super::{Consistency, WriteError, WriteRequest, Written};
+use crate::cores::{CoreRequest, Cores, Reject};
+use crate::line_protocol::{Points, Precision};
+
+/// Bytes of a body that are looked through.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+/// Bytes that may wait on a core to be looked through; what is refused then is not kept.
+const WAITING_BYTES_MAX: usize = 4 << 20;
+
+/// What waits takes so much beside its text.
+const WAITING_BYTES: usize = 512;
+
+/// Lines sent to core 0 at once, about: many small bodies need not be as many messages.
+const LINES_SENT: usize = 1_000;
+
+/// Who sent a text. Its parts may come from several.
+#[derive(Debug, Clone, Default)]
+pub struct Senders {
+    /// Empty: nobody has said who he is.
+    user: String,
+    /// Each from this byte on, or this point.
+    parts: Vec<(usize, Peer)>,
+}
+
+impl Senders {
+    pub fn one(user: &str, peer: Peer) -> Self {
+        Self { user: user.to_owned(), parts: vec![(0, peer)] }
+    }
+
+    /// What is added from this position on comes from `peer`.
+    pub fn note(&mut self, at: usize, peer: Peer) {
+        if self.parts.last().is_none_or(|(_, last)| *last != peer) {
+            self.parts.push((at, peer));
+        }
+    }
+
+    fn of(&self, at: usize) -> String {
+        let part = self.parts.partition_point(|(start, _)| *start <= at).checked_sub(1);
+        let peer = part.map_or(String::new(), |part| self.parts[part].1.to_string());
+        if self.user.is_empty() { peer } else { format!("{}@{peer}", self.user) }
+    }
+}
+
+enum Content {
+    /// A body, and whether it is only the beginning of one.
+    Lines(Vec<u8>, bool),
+    Points(Points),
+    /// Looked through already.
+    Refused(Vec<RefusedLine>),
+}
+
+/// What is to be looked through.
+struct Waiting {
+    content: Content,
+    senders: Senders,
+    database: String,
+    retention_policy: String,
+    precision: Precision,
+    now: i64,
+    unsigned: bool,
+    validate_keys: bool,
+    _place: Place,
+}
+
+/// Bytes of those that may wait, given back when it is dropped.
+struct Place(Rc<Cell<usize>>, usize);
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() - self.1);
+    }
+}
+
+/// See the head of this file; cheap to clone.
+#[derive(Clone)]
+pub struct Rejects {
+    sender: flume::Sender<Waiting>,
+    waiting: flume::Receiver<Waiting>,
+    bytes: Rc<Cell<usize>>,
+}
+
+impl Default for Rejects {
+    fn default() -> Self {
+        // Bounded by its bytes.
+        let (sender, waiting) = flume::unbounded();
+        Self { sender, waiting, bytes: Rc::default() }
+    }
+}
+
+/// Whether something was refused for what it is: the same will be refused again.
+pub fn is_refusal(written: &Result<Written, WriteError>) -> bool {
+    matches!(written, Err(WriteError::Unparsable(_) | WriteError::Partial { .. }))
+}
+
+impl Rejects {
+    /// Looks at how a write of lines went.
+    pub fn note_lines(
+        &self,
+        request: &WriteRequest<'_>,
+        written: &Result<Written, WriteError>,
+        lines: &[u8],
+        senders: impl FnOnce() -> Senders,
+    ) {
+        if is_refusal(written) {
+            let looked = &lines[..lines.len().min(BODY_BYTES_MAX)];
+            let is_cut = looked.len() < lines.len();
+            self.add(request, looked.len(), || (Content::Lines(looked.to_vec(), is_cut), senders()));
+        }
+    }
+
+    /// The same of points that never were lines.
+    pub fn note_points(
+        &self,
+        request: &WriteRequest<'_>,
+        written: &Result<Written, WriteError>,
+        points: Points,
+        senders: impl FnOnce() -> Senders,
+    ) {
+        if is_refusal(written) {
+            self.add(request, points.bytes(), || (Content::Points(points), senders()));
+        }
+    }
+
+    /// Notes texts of another protocol that are no points. The request says where they were to go.
+    pub fn note_texts(
+        &self,
+        request: &WriteRequest<'_>,
+        refused: Vec<RefusedLine>,
+        senders: impl FnOnce() -> Senders,
+    ) {
+        if !refused.is_empty() {
+            let bytes = refused.iter().map(|line| line.text.len() + line.reason.len()).sum();
+            self.add(request, bytes, || (Content::Refused(refused), senders()));
+        }
+    }
+
+    fn add(&self, request: &WriteRequest<'_>, bytes: usize, given: impl FnOnce() -> (Content, Senders)) {
+        let bytes = bytes + WAITING_BYTES;
+        if self.bytes.get() + bytes > WAITING_BYTES_MAX {
+            return;
+        }
+        self.bytes.set(self.bytes.get() + bytes);
+        let (content, senders) = given();
+        let waiting = Waiting {
+            content,
+            senders,
+            database: request.database.to_owned(),
+            retention_policy: request.retention_policy.to_owned(),
+            precision: request.precision,
+            now: request.now,
+            unsigned: request.unsigned,
+            validate_keys: request.validate_keys,
+            _place: Place(Rc::clone(&self.bytes), bytes),
+        };
+        let _ = self.sender.send(waiting);
+    }
+
+    /// Looks through what waits, until nobody can add to it any more.
+    pub fn look_through(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
+        let waiting = self.waiting.clone();
+        async move {
+            while let Ok(first) = waiting.recv_async().await {
+                let mut rejects = first.look(&cores).await;
+                while rejects.len() < LINES_SENT
+                    && let Ok(next) = waiting.try_recv()
+                {
+                    rejects.extend(next.look(&cores).await);
+                }
+                // A core that is gone ends the process.
+                let _ = cores.ask(0, CoreRequest::KeepRejects(rejects)).await;
+            }
+        }
+    }
+}
+
+impl Waiting {
+    /// What was refused of it.
+    async fn look(self, cores: &Cores) -> Vec<Reject> {
+        let request = WriteRequest {
+            database: &self.database,
+            retention_policy: &self.retention_policy,
+            precision: self.precision,
+            consistency: Consistency::Any,
+            now: self.now,
+            unsigned: self.unsigned,
+            validate_keys: self.validate_keys,
+        };
+        let refused = match self.content {
+            Content::Lines(lines, is_cut) => refused_lines(cores, &request, &lines, is_cut).await,
+            Content::Points(points) => refused_points(cores, &request, &points).await,
+            Content::Refused(refused) => refused,
+        };
+        let rejects = refused.into_iter().map(|line| Reject {
+            time_ns: request.now,
+            database: request.database.to_owned(),
+            retention_policy: request.retention_policy.to_owned(),
+            precision: request.precision.token().to_owned(),
+            sender: self.senders.of(line.at),
+            reason: line.reason,
+            line: line.text,
+        });
+        rejects.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::*;
+    use crate::write::tests::request;
+
+    fn refused() -> Result<Written, WriteError> {
+        Err(WriteError::Unparsable(String::new()))
+    }
+
+    #[test]
+    fn each_part_of_a_text_has_its_sender() {
+        let peer = |last: u8| Peer::Udp(IpAddr::from([10, 0, 0, last]));
+        let mut senders = Senders::default();
+        assert_eq!(senders.of(0), "");
+        for (at, from) in [(0, 1), (10, 1), (20, 2), (30, 1)] {
+            senders.note(at, peer(from));
+        }
+        assert_eq!(senders.parts.len(), 3);
+        let found = [0, 19, 20, 29, 30, 99].map(|at| senders.of(at).pop());
+        assert_eq!(found, ['1', '1', '2', '2', '1', '1'].map(Some));
+        assert_eq!(Senders::one("eva", peer(1)).of(7), "eva@10.0.0.1");
+    }
+
+    #[test]
+    fn what_waits_is_bounded_and_only_refusals_are_kept() {
+        let rejects = Rejects::default();
+        rejects.note_lines(&request(""), &Ok(Written::default()), b"m v=1", || panic!("all is well"));
+        rejects.note_lines(&request(""), &Err(WriteError::Timeout), b"m v=1", || panic!("it may be stored"));
+        assert!(rejects.waiting.is_empty());
+        let body = vec![b'x'; 3 * BODY_BYTES_MAX];
+        for _ in 0..10 {
+            rejects.note_lines(&request(""), &refused(), &body, Senders::default);
+        }
+        assert_eq!(rejects.waiting.len(), 3);
+        drop(rejects.waiting.drain());
+        assert_eq!(rejects.bytes.get(), 0);
+        (0..100_000).for_each(|_| rejects.note_lines(&request(""), &refused(), b"m", Senders::default));
+        assert!(rejects.waiting.len() < 10_000);
+    }
+}

@@ -1,0 +1,61 @@
+//! Messages of the consensus, as another node may send them: whatever they say, the catalogue goes on to decide.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use raft::eraftpb::{Entry, Message, MessageType};
+use tidemark::meta::raft::message::{bundle, message_bytes};
+use tidemark::meta::{Asked, Beginning, Command, MetaStore, NoLink};
+use tidemark::runtime::sim::Simulation;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::NodeId;
+
+async fn open(simulation: &Simulation) -> MetaStore {
+    let link = Rc::new(NoLink);
+    let opened =
+        MetaStore::open(SimDisk::new(1), "journal", Beginning::Alone, link, &simulation.runtime()).await;
+    opened.expect("an empty disk").0
+}
+
+pub fn raft(bytes: &[u8]) {
+    let simulation = Simulation::new(1);
+    let (runtime, own, bytes) = (simulation.runtime(), simulation.clone(), bytes.to_vec());
+    simulation.block_on(async move {
+        let store = open(&own).await;
+        store.answer(NodeId(2), Asked::Propose, bytes.clone());
+        store.answer(NodeId(2), Asked::Messages, bytes);
+        runtime.sleep(Duration::from_millis(20)).await;
+        // Refused or not, it answers.
+        let _ = store.propose(Command::Found { cluster_id: 7 }).await;
+    });
+}
+
+/// Messages that reach the library: they are for this member.
+pub fn raft_seeds() -> Vec<Vec<u8>> {
+    let simulation = Simulation::new(1);
+    let own = simulation.clone();
+    let member = simulation.block_on(async move { open(&own).await.member() });
+    let kinds = [
+        MessageType::MsgAppend,
+        MessageType::MsgHeartbeat,
+        MessageType::MsgRequestVote,
+        MessageType::MsgRequestPreVote,
+        MessageType::MsgAppendResponse,
+        MessageType::MsgRequestVoteResponse,
+        MessageType::MsgTimeoutNow,
+    ];
+    let message = |kind, entries: Vec<Entry>| {
+        let mut message = Message::default();
+        message.set_msg_type(kind);
+        (message.to, message.from, message.term) = (member, 3, 2);
+        (message.index, message.log_term, message.commit) = (1, 1, 1);
+        message.set_entries(entries.into());
+        message_bytes(&message).expect("a kind for others")
+    };
+    // To lead before its log is written would end the only voter.
+    let entry = Entry { term: 2, index: 2, ..Entry::default() };
+    let hasty =
+        vec![message(MessageType::MsgAppend, vec![entry]), message(MessageType::MsgTimeoutNow, Vec::new())];
+    let single = kinds.into_iter().map(|kind| bundle(&vec![message(kind, Vec::new())]));
+    single.chain([bundle(&hasty)]).collect()
+}

@@ -1,0 +1,149 @@
+//! The server's side of the console: its files, who may ask what, and what pages of other websites may not.
+
+use crate::support::{Client, Node, Reply, encode, wait_until};
+
+fn ask(client: &Client, headers: &[(&str, &str)], parameters: &str, statement: &str) -> Reply {
+    client.request("POST", &format!("/query?{parameters}&q={}", encode(statement)), headers, b"")
+}
+
+fn told(client: &Client, headers: &[(&str, &str)], path: &str) -> serde_json::Value {
+    let reply = client.request("GET", path, headers, b"");
+    assert_eq!(reply.status, 200, "{path}: {}", reply.body);
+    serde_json::from_str(&reply.body).unwrap_or_else(|error| panic!("{path}: {error}: {}", reply.body))
+}
+
+#[test]
+fn browsers_get_the_page_and_everybody_else_what_was_there_before() {
+    let node = Node::start("");
+    let client = node.client();
+    let root = client.request("GET", "/", &[("Accept", "text/html,*/*;q=0.8")], b"");
+    assert_eq!((root.status, root.header("location")), (302, Some("ui/")));
+    let before = client.request("GET", "/", &[("Accept", "*/*")], b"");
+    assert_eq!((before.status, before.body.as_str()), (404, "404 page not found\n"));
+    let page = client.request("GET", "/ui/", &[], b"");
+    assert!(page.status == 200 && page.body.contains("<title>Tidemark</title>"), "{page:?}");
+    assert!(
+        page.header("content-security-policy").is_some_and(|policy| policy.starts_with("default-src 'none'"))
+    );
+    let tag = page.header("etag").expect("a tag");
+    assert_eq!(client.request("GET", "/ui/", &[("If-None-Match", tag)], b"").status, 304);
+    assert_eq!(client.request("GET", "/ui/nothing.js", &[], b"").status, 404);
+    assert_eq!(client.request("POST", "/ui/", &[], b"").status, 405);
+    let node = Node::start("console-enabled = false");
+    assert_eq!(node.client().request("GET", "/ui/", &[], b"").status, 404);
+}
+
+#[test]
+fn who_asks_is_told_what_he_may_and_others_queries_are_for_administrators() {
+    let node = Node::start("auth-enabled = true");
+    let client = node.client();
+    assert_eq!(told(&client, &[], "/ui/api/me")["wantsAdmin"], true);
+    assert_eq!(client.request("GET", "/ui/api/health", &[], b"").status, 403);
+    ask(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    let root = [("Authorization", "Token root:x")];
+    let user = [("Authorization", "Token eva:y")];
+    ask(&client, &root, "", "CREATE DATABASE db; CREATE USER eva WITH PASSWORD 'y'; GRANT READ ON db TO eva");
+    assert_eq!(client.request("GET", "/ui/api/me", &[], b"").status, 401);
+    let me = told(&client, &user, "/ui/api/me");
+    assert_eq!(
+        (&me["user"], &me["admin"], &me["databases"]["db"]),
+        (&"eva".into(), &false.into(), &"READ".into())
+    );
+    assert_eq!(told(&client, &root, "/ui/api/me")["admin"], true);
+    assert_eq!(told(&client, &user, "/ui/api/health")[0]["state"], "up");
+    for path in ["/ui/api/warnings", "/ui/api/statements", "/ui/api/queries"] {
+        assert_eq!(client.request("GET", path, &user, b"").status, 403, "{path}");
+        assert!(told(&client, &root, path)[0]["told"].is_array(), "{path}");
+    }
+}
+
+#[test]
+fn what_the_server_does_is_remembered_and_told() {
+    let node = Node::start("[coordinator]\nlog-queries-after = \"1ns\"");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    assert_eq!(client.write("db=db", "m,host=a v=1 1\nm,host=b v=2 2").status, 204);
+    for host in ["a", "b", "c"] {
+        client.query("db", &format!("SELECT v FROM m WHERE host = '{host}'"));
+    }
+    let statements = told(&client, &[], "/ui/api/statements");
+    let statements = statements[0]["told"].as_array().expect("a list");
+    let found =
+        statements.iter().find(|one| one["text"] == "SELECT v FROM m WHERE host = ?").expect("counted");
+    assert_eq!((&found["calls"], &found["errors"], &found["database"]), (&3.into(), &0.into(), &"db".into()));
+
+    let mut health = serde_json::Value::Null;
+    wait_until("there is a sample", || {
+        health = told(&client, &[], "/ui/api/health")[0]["told"].take();
+        health["samples"].as_array().is_some_and(|samples| !samples.is_empty())
+    });
+    let columns = health["columns"].as_array().expect("names");
+    let at = |name: &str| columns.iter().position(|column| column == name).expect("a column");
+    assert_eq!(health["sample"][1][at("tidemark_store_points_total")], 2);
+    assert!(health["sample"][1][at("disk_free_bytes")].as_u64() > Some(0));
+    assert_eq!(health["now"]["tidemark_store_points_total"], 2);
+
+    let warnings = told(&client, &[], "/ui/api/warnings");
+    let slow =
+        |warning: &&serde_json::Value| warning["fields"]["query"] == "SELECT v FROM m WHERE host = 'c'";
+    let warning = warnings[0]["told"].as_array().and_then(|all| all.iter().find(slow)).expect("a slow query");
+    assert_eq!(warning["text"], "slow query");
+}
+
+#[test]
+fn a_request_that_only_reads_changes_nothing() {
+    let node = Node::start("");
+    let client = node.client();
+    let refused = ask(&client, &[], "readonly=true", "SHOW DATABASES; CREATE DATABASE db");
+    let text = r#"{"error":"readonly=true refuses what changes something: CREATE DATABASE db"}"#;
+    assert_eq!((refused.status, refused.body.trim_end()), (403, text));
+    assert_eq!(ask(&client, &[], "readonly=true", "SHOW DATABASES").status, 200);
+    assert_eq!(client.query("", "SHOW DATABASES").matches("db").count(), 0);
+    let node = Node::start("console-read-only = true");
+    let (client, console) = (node.client(), [("X-Tidemark-Console", "1")]);
+    assert_eq!(ask(&client, &console, "", "CREATE DATABASE db").status, 403);
+    assert_eq!(ask(&client, &[], "", "CREATE DATABASE db").status, 200);
+    assert_eq!(client.request("POST", "/write?db=db", &console, b"m v=1").status, 403);
+    assert_eq!(client.request("POST", "/write?db=db", &[], b"m v=1").status, 204);
+}
+
+#[test]
+fn a_page_of_another_website_asks_and_changes_nothing() {
+    let other = [("Sec-Fetch-Site", "cross-site"), ("Origin", "https://evil.example")];
+    let node = Node::start("");
+    let client = node.client();
+    assert_eq!(ask(&client, &other, "", "CREATE DATABASE db").status, 403);
+    assert_eq!(ask(&client, &[("Origin", "http://evil.example")], "", "CREATE DATABASE db").status, 403);
+    assert_eq!(ask(&client, &other, "", "SHOW DATABASES").status, 200);
+    assert_eq!(ask(&client, &other, "u=a&p=b", "CREATE DATABASE db").status, 200, "it says who it is");
+    assert_eq!(ask(&client, &[("Sec-Fetch-Site", "same-origin")], "", "DROP DATABASE db").status, 200);
+    let node = Node::start("cross-site-changes = true");
+    assert_eq!(ask(&node.client(), &other, "", "CREATE DATABASE db").status, 200);
+}
+
+#[test]
+fn what_a_proxy_passes_on_is_not_of_this_machine() {
+    let node = Node::start("auth-enabled = true");
+    let client = node.client();
+    assert_eq!(client.request("GET", "/debug/vars", &[], b"").status, 200);
+    ask(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    for header in [("X-Forwarded-For", "203.0.113.7"), ("Forwarded", "for=203.0.113.7")] {
+        assert_eq!(client.request("GET", "/debug/vars", &[header], b"").status, 401, "{header:?}");
+    }
+}
+
+#[test]
+fn any_node_tells_of_all() {
+    let first = Node::start_member("");
+    let member = first.bind_address.clone();
+    let second = Node::start_member(&member);
+    let states = || {
+        let nodes = told(&second.client(), &[], "/ui/api/health");
+        let nodes = nodes.as_array().expect("a list").clone();
+        nodes.iter().map(|node| (node["state"].clone(), node["told"]["cores"].clone())).collect::<Vec<_>>()
+    };
+    wait_until("both nodes are told of", || states() == [("up".into(), 1.into()), ("up".into(), 1.into())]);
+    drop(first);
+    let silent = ("silent".into(), serde_json::Value::Null);
+    wait_until("the one that is gone is told of, too", || states().contains(&silent));
+}

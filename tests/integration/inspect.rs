@@ -1,0 +1,159 @@
+//! Looks into the folders of stopped servers.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use crate::backup::{printed, tidemarkd};
+use crate::support::Node;
+
+/// Two policies, two weeks, every type, deleted and overwritten points; `f` has another type in each week.
+fn fill(node: &Node) {
+    let client = node.client();
+    client.query("", "CREATE DATABASE d");
+    client.query("", "CREATE RETENTION POLICY \"a b\" ON d DURATION INF REPLICATION 1 SHARD DURATION 1d");
+    let week = 7 * 86_400_000_000_000i64;
+    let lines: String = (0..40i64)
+        .map(|at| format!("m,host=h{} v={at}.5,n={at}i,s=\"a \\\"{at}\",b=true {at}\n", at % 4))
+        .collect();
+    assert_eq!(client.write("db=d", &lines).status, 204);
+    assert_eq!(
+        client.write("db=d", &format!("m,host=h1 v=-1 1\nm f=1i 7\nm f=\"text\" {}", week + 7)).status,
+        204
+    );
+    assert_eq!(client.write("db=d&rp=a+b", "odd\\ name,k\\,=\\=x v=1 5").status, 204);
+    client.query("d", "DELETE FROM m WHERE host = 'h2'");
+}
+
+fn files(folder: &Path, out: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        match entry.path() {
+            path if path.is_dir() => files(&path, out),
+            path => out.push(path),
+        }
+    }
+}
+
+/// The shell, against a node.
+fn tidemark(node: &Node, arguments: &[&str]) -> Output {
+    let address = node.client().address;
+    let (host, port) = address.rsplit_once(':').expect("an address");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+    command.args(["-host", host, "-port", port]).args(arguments).output().expect("it runs")
+}
+
+/// The lines of an export, in an order of their own.
+fn sorted(text: &str) -> Vec<&str> {
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines.sort_unstable();
+    lines
+}
+
+#[test]
+fn a_stopped_server_tells_what_it_has_and_exports_what_it_would_answer() {
+    let mut node = Node::start("[engine]\ncores = 2");
+    fill(&node);
+    let from_server = printed(&tidemark(&node, &["-export"]));
+    let refused = tidemarkd(&node, &["inspect"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("a server runs on"));
+
+    // Killed: some rows are in the write-ahead log alone.
+    node.kill();
+    comes_back(&node, &from_server);
+    node.start_again();
+    node.stop();
+    comes_back(&node, &from_server);
+
+    let before = contents(node.data());
+    let report = printed(&tidemarkd(&node, &["inspect"]));
+    assert!(report.contains("data folder of one node, 1 databases, 0 users"), "{report}");
+    assert!(report.contains("  d.autogen\n") && report.contains("  d.a b\n"), "{report}");
+    let measurements = printed(&tidemarkd(&node, &["inspect", "report", "-measurements", "-db", "d"]));
+    assert!(measurements.contains("d.a b.odd name"), "{measurements}");
+    let verified = printed(&tidemarkd(&node, &["inspect", "verify"]));
+    assert!(verified.contains("everything is sound"), "{verified}");
+    assert!(contents(node.data()) == before, "nothing changes");
+}
+
+/// Its write-ahead logs also have rows that were refused, and say nothing of what stands in files.
+#[test]
+fn a_killed_server_exports_what_it_would_answer_whatever_its_logs_have() {
+    let mut node = Node::start("[engine]\ncores = 2");
+    let client = node.client();
+    client.query("", "CREATE DATABASE d");
+    let of_all = |fields: &str| (0..20).map(|host| format!("m,host=h{host} {fields}\n")).collect::<String>();
+    assert_eq!(client.write("db=d", &[of_all("v=1,w=1 1"), of_all("v=1,w=1 2")].concat()).status, 204);
+    node.stop();
+    node.start_again();
+    // Now in files. What follows stands in the logs alone.
+    assert_eq!(
+        client.write("db=d", &[of_all("v=2 1"), of_all("v=3 1"), of_all("w=4 3")].concat()).status,
+        204
+    );
+    assert_eq!(client.write("db=d", "m,host=h0 f=1i 1").status, 204);
+    assert_eq!(client.write("db=d", &of_all("f=\"refused\" 5")).status, 400);
+    assert_eq!(client.write("db=d", &of_all("f=2i 6")).status, 204);
+    client.query("d", "DELETE FROM m WHERE host = 'h3' AND time <= 2");
+    assert_eq!(client.write("db=d", "m,host=h3 v=5 2").status, 204);
+    let from_server = printed(&tidemark(&node, &["-export"]));
+    assert!(from_server.contains("m,host=h4 v=3,w=1 1\n") && from_server.contains("m,host=h3 v=5 2\n"));
+    node.kill();
+    let before = contents(node.data());
+    comes_back(&node, &from_server);
+    assert!(contents(node.data()) == before, "nothing changes");
+    node.start_again();
+    assert_eq!(sorted(&printed(&tidemark(&node, &["-export"]))), sorted(&from_server));
+}
+
+/// What a stopped node exports is the same in another one.
+fn comes_back(node: &Node, from_server: &str) {
+    let saved = node.data().join("saved.gz");
+    let path = saved.to_str().expect("text");
+    printed(&tidemarkd(node, &["inspect", "export", "-path", path, "-compressed"]));
+    let other = Node::start("");
+    printed(&tidemark(&other, &["-import", "-path", path, "-compressed"]));
+    assert_eq!(sorted(&printed(&tidemark(&other, &["-export"]))), sorted(from_server));
+    fs::remove_file(saved).expect("removed");
+}
+
+fn contents(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let mut paths = Vec::new();
+    files(folder, &mut paths);
+    paths.sort();
+    paths.into_iter().map(|path| (path.clone(), fs::read(&path).expect("read"))).collect()
+}
+
+#[test]
+fn damage_is_named_with_its_place_and_the_rest_can_be_saved() {
+    let mut node = Node::start("[engine]\ncores = 1");
+    let client = node.client();
+    client.query("", "CREATE DATABASE d");
+    // Two files' worth of series, with blocks of their own.
+    let lines: String = (0..6_000)
+        .map(|at| format!("m,host=h{} v={} {}\n", at % 3, f64::from(at * 7919 % 1000) / 7.0, at / 3))
+        .collect();
+    assert_eq!(client.write("db=d", &lines).status, 204);
+    node.stop();
+    let whole = printed(&tidemarkd(&node, &["inspect", "export"]));
+    let mut paths = Vec::new();
+    files(&node.data().join("data/data"), &mut paths);
+    let path = paths.iter().find(|path| path.extension().is_some_and(|ending| ending == "tsm"));
+    let path = path.expect("a file");
+    let mut bytes = fs::read(path).expect("read");
+    // Within the data of the first block.
+    bytes[200] ^= 1;
+    fs::write(path, &bytes).expect("written");
+
+    let verified = tidemarkd(&node, &["inspect", "verify"]);
+    let told = String::from_utf8_lossy(&verified.stderr);
+    assert_eq!(verified.status.code(), Some(1), "{told}");
+    assert!(told.contains(&format!("damaged: {} at byte", path.display())), "{told}");
+    let saved = tidemarkd(&node, &["inspect", "export"]);
+    assert_eq!(saved.status.code(), Some(1));
+    let saved = String::from_utf8_lossy(&saved.stdout);
+    let (saved, whole) = (saved.lines().count(), whole.lines().count());
+    assert!(saved < whole && saved > whole / 2, "{saved} of {whole} lines");
+
+    let dumped = printed(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("text")]));
+    assert!(dumped.contains("m,host=h2\n") && dumped.contains("v (float): "), "{dumped}");
+}

@@ -1,0 +1,316 @@
+//! Moves the data of an InfluxDB in, with folders as its server leaves them, and out again.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use tidemark::influxdb::catalogue::{
+    Catalogue, ContinuousQuery, Database, Group, Policy, Privilege, Shard, Subscription, User,
+};
+use tidemark::influxdb::tsm_writer::TsmWriter;
+use tidemark_engine::model::{ColumnData, StringColumn};
+
+use crate::backup::{command, printed, tidemarkd};
+use crate::kill::seed;
+use crate::oracle::Random;
+use crate::oracle::random::number;
+use crate::support::{Node, encode};
+
+const HOUR: i64 = 3_600_000_000_000;
+const WEEK: i64 = 7 * 24 * HOUR;
+
+type Values<'a> = &'a [(&'a str, Vec<i64>, ColumnData)];
+
+fn tsm(path: &Path, values: Values<'_>) {
+    fs::create_dir_all(path.parent().expect("a folder")).expect("made");
+    let mut writer = TsmWriter::create(path).expect("begun");
+    for (key, times, values) in values {
+        assert!(writer.add(key.as_bytes(), times, values).expect("written"));
+    }
+    writer.finish().expect("finished");
+}
+
+fn group(id: u64, start: i64) -> Group {
+    Group { id, start, end: start + WEEK, deleted_at: 0, shards: vec![Shard { id }] }
+}
+
+fn policy(name: &str, duration: i64, groups: Vec<Group>) -> Policy {
+    Policy {
+        name: name.to_owned(),
+        duration,
+        group_duration: WEEK,
+        replicas: 1,
+        groups,
+        subscriptions: Vec::new(),
+    }
+}
+
+/// A server's folder: two weeks, overwritten and deleted values, a field of two types, odd names, a value in the wrong week.
+fn source(root: &Path) {
+    let floats = |values: &[f64]| ColumnData::Float(values.to_vec());
+    let mut texts = StringColumn::default();
+    ["a \"b\"", "line\nfeed", ""].iter().for_each(|text| texts.push(text.as_bytes()));
+    let shard = |id: u64| root.join(format!("data/plant/autogen/{id}"));
+    tsm(
+        &shard(1).join("000000001-000000001.tsm"),
+        &[
+            (r"eq\=al,host=a#!~#v", vec![1], floats(&[0.5])),
+            ("m,host=a!b#!~#v", vec![1, 2], floats(&[1.0, 2.0])),
+            ("m,host=a#!~#n", vec![1, 2, 3], ColumnData::Integer(vec![1, -2, i64::MAX])),
+            ("m,host=a#!~#s", vec![1, 2, 3], ColumnData::String(texts)),
+            ("m,host=a#!~#v", vec![1, 2, 3], floats(&[1.0, 2.0, 3.0])),
+            ("two#!~#v", vec![1, 2], ColumnData::Boolean(vec![true, false])),
+        ],
+    );
+    // What is deleted in a file stays in a later one.
+    fs::write(shard(1).join("000000001-000000001.tombstone"), "m,host=a!b#!~#v\n").expect("written");
+    tsm(
+        &shard(1).join("000000002-000000001.tsm"),
+        &[
+            ("m,host=a!b#!~#v", vec![2], floats(&[20.0])),
+            ("m,host=a#!~#v", vec![2, WEEK + 5], floats(&[-0.0, 55.0])),
+            ("two#!~#v", vec![3], ColumnData::Integer(vec![7])),
+        ],
+    );
+    tsm(
+        &shard(2).join("000000001-000000001.tsm"),
+        &[("m,host=a#!~#v", vec![WEEK, WEEK + 5], floats(&[4.0, 5.0]))],
+    );
+    let databases = vec![Database {
+        name: "plant".to_owned(),
+        default_policy: "autogen".to_owned(),
+        policies: vec![
+            Policy {
+                subscriptions: vec![Subscription {
+                    name: "away".to_owned(),
+                    mode: "ANY".to_owned(),
+                    destinations: vec!["udp://127.0.0.1:1".to_owned()],
+                }],
+                ..policy("autogen", 0, vec![group(1, 0), group(2, WEEK)])
+            },
+            policy("year long", 365 * 24 * HOUR, Vec::new()),
+        ],
+        continuous_queries: vec![ContinuousQuery {
+            name: "hourly".to_owned(),
+            query: "CREATE CONTINUOUS QUERY hourly ON plant BEGIN SELECT mean(v) INTO plant.\"year long\".h FROM \
+                    plant.autogen.m GROUP BY time(1h) END"
+                .to_owned(),
+        }],
+    }];
+    // As influxd makes it, but for the cost.
+    let hash = bcrypt::hash_with_salt("secret", 4, [9; 16])
+        .expect("hashes")
+        .format_for_version(bcrypt::Version::TwoA);
+    let user =
+        |name: &str, admin, privileges| User { name: name.to_owned(), hash: hash.clone(), admin, privileges };
+    let reads = Privilege { database: "plant".to_owned(), privilege: 1 };
+    let users = vec![user("root", true, Vec::new()), user("reader", false, vec![reads])];
+    let catalogue =
+        Catalogue { databases, users, last_group_id: 2, last_shard_id: 2, ..Catalogue::default() };
+    fs::create_dir_all(root.join("meta")).expect("made");
+    fs::write(root.join("meta/meta.db"), catalogue.to_bytes()).expect("written");
+}
+
+fn check_values(node: &Node) {
+    let client = node.client();
+    let check = |statement: &str, want: &str| {
+        let answer = client.query("plant", statement);
+        assert!(answer.contains(want), "{statement}: {answer}, not {want}");
+    };
+    check(
+        "SELECT n, s, v FROM m WHERE host = 'a'",
+        &format!(
+            r#"[[1,1,"a \"b\"",1],[2,-2,"line\nfeed",-0],[3,9223372036854775807,"",3],[{WEEK},null,null,4],[{},null,null,5]]"#,
+            WEEK + 5
+        ),
+    );
+    check("SELECT v FROM m WHERE host = 'a!b'", "[[2,20]]");
+    check("SELECT v FROM \"eq=al\"", "[[1,0.5]]");
+    check("SELECT v FROM two", "[[3,7]]");
+}
+
+#[test]
+fn a_server_of_influxdb_moves_in_and_out_again() {
+    let mut node = Node::start("");
+    node.stop();
+    let folder = tempfile::tempdir().expect("a folder");
+    let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+    source(&from);
+    let plan = printed(&tidemarkd(&node, &["move-in", "-plan", from.to_str().expect("text")]));
+    assert!(plan.contains("plant.autogen: 2 groups of shards") && plan.contains("about 20 values"), "{plan}");
+    let moved = tidemarkd(&node, &["move-in", from.to_str().expect("text")]);
+    let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
+    // Two booleans where the field is an integer.
+    assert_eq!(moved.status.code(), Some(1), "{out}{err}");
+    let left_out = fs::read_to_string(node.data().join("data/move-in-left-out.txt")).expect("it is there");
+    assert!(left_out.contains("two v=true 1\n") && left_out.contains("two v=false 2\n"), "{left_out}");
+    assert!(out.contains("2  ") && !out.contains("MISSING"), "{out}{err}");
+
+    node.start_again();
+    check_values(&node);
+    let client = node.client();
+    let policies = client.query("plant", "SHOW RETENTION POLICIES");
+    assert!(policies.contains(r#"["year long","8760h0m0s","168h0m0s",1,false]"#), "{policies}");
+    assert!(client.query("", "SHOW CONTINUOUS QUERIES").contains("hourly"));
+    assert!(client.query("", "SHOW SUBSCRIPTIONS").contains("udp://127.0.0.1:1"));
+    assert!(client.query("", "SHOW GRANTS FOR reader").contains(r#"["plant","READ"]"#));
+    node.stop();
+    node.configuration = "auth-enabled = true".to_owned();
+    node.start_again();
+    let status = |user: &str, password: &str, statement: &str| {
+        let path = format!("/query?db=plant&u={user}&p={password}&q={}", encode(statement));
+        node.client().request("POST", &path, &[], b"").status
+    };
+    assert_eq!(status("reader", "secret", "SELECT v FROM m"), 200);
+    assert_eq!(status("reader", "Secret", "SELECT v FROM m"), 401);
+    assert_eq!(status("root", "secret", "SHOW USERS"), 200);
+    node.stop();
+
+    let moved = tidemarkd(&node, &["move-out", to.to_str().expect("text")]);
+    assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
+    let mut again = Node::start("");
+    again.stop();
+    let moved = tidemarkd(&again, &["move-in", to.to_str().expect("text")]);
+    let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
+    assert!(moved.status.success(), "{out}{err}");
+    again.start_again();
+    check_values(&again);
+}
+
+#[test]
+fn what_moves_in_beside_writes_goes_beneath_them_and_the_rest_waits_for_the_end() {
+    let node = Node::start("");
+    let folder = tempfile::tempdir().expect("a folder");
+    source(folder.path());
+    let (from, client) = (folder.path().to_str().expect("text"), node.client());
+    let move_in = |flags: &[&str]| {
+        let arguments = [&["move-in", "-host", client.address.as_str()], flags, &[from]].concat();
+        tidemarkd(&node, &arguments)
+    };
+    printed(&move_in(&["-catalogue"]));
+    // The newer value of a point, and one that decides the type of a field.
+    assert_eq!(client.write("db=plant", "m,host=a v=-3 3\ntwo v=true 9").status, 204);
+    let moved = move_in(&[]);
+    assert_eq!(moved.status.code(), Some(1), "a value does not fit");
+    let left_out =
+        fs::read_to_string(node.data().join("tidemark-move-in-left-out.txt")).expect("it is there");
+    assert!(left_out.contains("two v=7i 3\n"), "{left_out}");
+    let values = client.query("plant", "SELECT v FROM m WHERE host = 'a'");
+    assert!(values.contains("[[1,1],[2,-0],[3,-3],"), "{values}");
+    let values = client.query("plant", "SELECT v FROM two");
+    assert!(values.contains("[[1,true],[2,false],[9,true]]"), "{values}");
+
+    let resting =
+        client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
+    assert!(resting.contains(r#"["year long","0s","168h0m0s",1,false]"#), "{resting}");
+    assert!(!resting.contains("hourly") && !resting.contains("away"), "{resting}");
+    printed(&move_in(&["-finish"]));
+    let begun = client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
+    assert!(begun.contains(r#"["year long","8760h0m0s","168h0m0s",1,false]"#), "{begun}");
+    assert!(begun.contains("hourly") && begun.contains("away"), "{begun}");
+}
+
+#[test]
+fn a_changed_byte_of_the_source_is_told_with_its_place() {
+    let mut node = Node::start("");
+    node.stop();
+    let folder = tempfile::tempdir().expect("a folder");
+    source(folder.path());
+    let path = folder.path().join("data/plant/autogen/2/000000001-000000001.tsm");
+    let mut bytes = fs::read(&path).expect("read");
+    bytes[12] ^= 1;
+    fs::write(&path, &bytes).expect("written");
+    let moved = tidemarkd(&node, &["move-in", folder.path().to_str().expect("text")]);
+    let out = String::from_utf8_lossy(&moved.stdout);
+    assert_eq!(moved.status.code(), Some(1), "{out}");
+    assert!(out.contains("autogen/2/000000001-000000001.tsm at byte 5: block: checksum"), "{out}");
+    assert_eq!(fs::read(&path).expect("read"), bytes, "the source stays as it is");
+}
+
+/// The folder of a server with a shard for each week.
+fn weeks(root: &Path, count: i64) {
+    let groups = (0..count).map(|at| group(at as u64 + 1, at * WEEK)).collect();
+    for at in 0..count {
+        let path = root.join(format!("data/d/autogen/{}/000000001-000000001.tsm", at + 1));
+        tsm(&path, &[("m#!~#v", vec![at * WEEK, at * WEEK + 1], ColumnData::Integer(vec![at, at]))]);
+    }
+    let databases = vec![Database {
+        name: "d".to_owned(),
+        default_policy: "autogen".to_owned(),
+        policies: vec![policy("autogen", 0, groups)],
+        continuous_queries: Vec::new(),
+    }];
+    fs::create_dir_all(root.join("meta")).expect("made");
+    let catalogue = Catalogue { databases, ..Catalogue::default() };
+    fs::write(root.join("meta/meta.db"), catalogue.to_bytes()).expect("written");
+}
+
+/// A move that is killed goes on with the groups it had not finished; what it had is neither missing nor there twice.
+#[test]
+fn a_move_killed_at_any_moment_goes_on_where_it_was() {
+    const WEEKS: i64 = 40;
+    let (kills, seed) = (number("TIDEMARK_MOVE_KILLS", 3), seed("TIDEMARK_KILL_SEED"));
+    let folder = tempfile::tempdir().expect("a folder");
+    weeks(folder.path(), WEEKS);
+    let from = folder.path().to_str().expect("text");
+    let (mut random, mut killed) = (Random::new(seed), 0);
+    while killed < kills {
+        let mut node = Node::start("");
+        node.stop();
+        // A server starts within this, and moves all within some more: kills meet every part of it.
+        for _ in 0..4 {
+            let mut moving =
+                command(&node, &["move-in", from]).stdout(Stdio::null()).spawn().expect("it starts");
+            std::thread::sleep(Duration::from_millis(random.below(2_000)));
+            if moving.try_wait().expect("a child").is_some() {
+                break;
+            }
+            moving.kill().expect("it can be killed");
+            moving.wait().expect("it ends");
+            killed += 1;
+        }
+        printed(&tidemarkd(&node, &["move-in", from]));
+        node.start_again();
+        let answer = node.client().query("d", "SELECT count(v), sum(v) FROM m");
+        let want = format!("[0,{},{}]", 2 * WEEKS, WEEKS * (WEEKS - 1));
+        assert!(answer.contains(&want), "seed {seed}, {killed} kills: {answer}");
+        println!("{killed} kills, seed {seed}");
+    }
+}
+
+/// The service of a package has a user of its own; whoever moves data in for it is root.
+#[test]
+fn what_root_moves_in_belongs_to_whom_the_folder_belongs_to() {
+    const NOBODY: u32 = 65_534;
+    let folder = tempfile::tempdir().expect("a folder");
+    let root = folder.path();
+    if fs::metadata(root).expect("there").uid() != 0 {
+        return;
+    }
+    source(&root.join("from"));
+    // Where this was built may be closed to others.
+    fs::copy(env!("CARGO_BIN_EXE_tidemarkd"), root.join("tidemarkd")).expect("copied");
+    fs::create_dir(root.join("data")).expect("made");
+    for path in [root.to_owned(), root.join("data")] {
+        chown(path, Some(NOBODY), Some(NOBODY)).expect("root may");
+    }
+    let moved = Command::new(root.join("tidemarkd"))
+        .args(["move-in", "-config", "/dev/null", "from"])
+        .current_dir(root)
+        .output()
+        .expect("it runs");
+    let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
+    assert!(out.contains("values here") && err.is_empty(), "{out}{err}");
+    let (mut folders, mut files) = (vec![root.join("data")], 0);
+    while let Some(next) = folders.pop() {
+        for entry in fs::read_dir(next).expect("listed").flatten() {
+            let about = fs::symlink_metadata(entry.path()).expect("there");
+            assert_eq!(about.uid(), NOBODY, "{}", entry.path().display());
+            files += 1;
+            folders.extend(about.is_dir().then(|| entry.path()));
+        }
+    }
+    assert!(files > 10, "{files}");
+}

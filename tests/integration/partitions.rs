@@ -1,0 +1,96 @@
+//! Three nodes whose network parts, loses packets and lets them through in one direction only, under load at quorum: what was
+//! acknowledged is there, nothing is invented, and soon afterwards all copies are equal.
+//!
+//! Needs root. `TIDEMARK_PARTITIONS` sets how often, `TIDEMARK_PARTITIONS_SEED` repeats the load and the faults of a run.
+
+use std::time::{Duration, Instant};
+
+use crate::kill::{configuration, seed};
+use crate::oracle::Random;
+use crate::oracle::random::number;
+use crate::support::network::Network;
+use crate::support::{Load, Node, load};
+
+/// Copies are equal within this after the last fault.
+const EQUAL_WITHIN: Duration = Duration::from_secs(60);
+
+/// Faults of a run, one after the other.
+const FAULTS: u64 = 3;
+
+const SECRET: &str = "[nodes]\nshared-secret = \"of three nodes in networks of their own\"\n";
+
+/// Begins a fault and says what it is.
+fn disturb(network: &Network, random: &mut Random) -> String {
+    let one = 1 + random.below(3) as usize;
+    let others: Vec<usize> = (1..=3).filter(|node| *node != one).collect();
+    let another = others[random.below(2) as usize];
+    match random.below(4) {
+        0 => {
+            network.lose(one, &others, 100);
+            others.iter().for_each(|other| network.lose(*other, &[one], 100));
+            format!("node {one} is alone")
+        }
+        1 => {
+            network.lose(one, &[another], 100);
+            format!("node {one} does not hear node {another}")
+        }
+        2 => {
+            network.lose(one, &others, 100);
+            format!("node {one} hears nobody")
+        }
+        _ => {
+            let percent = 5 + random.below(30);
+            network.lose(one, &others, percent);
+            others.iter().for_each(|other| network.lose(*other, &[one], percent));
+            format!("{percent} % of what node {one} says and hears are lost")
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn nothing_acknowledged_at_quorum_is_lost_when_the_network_parts() {
+    let (runs, seed) = (number("TIDEMARK_PARTITIONS", 3), seed("TIDEMARK_PARTITIONS_SEED"));
+    let mut random = Random::new(seed);
+    let network = Network::new(3);
+    let first = format!("{}:8088", network.host(1));
+    let configuration = format!("{}{SECRET}[coordinator]\nwrite-timeout = \"2s\"\n", configuration(1));
+    let start = |node| {
+        let member = if node == 1 { "" } else { first.as_str() };
+        Node::start_member_at(&network.host(node), 8088, member, &configuration, network.entry(node))
+    };
+    let nodes = [start(1), start(2), start(3)];
+    let clients: Vec<_> = nodes.iter().map(Node::client).collect();
+    // All of them vote a little after the last has joined.
+    std::thread::sleep(Duration::from_secs(3));
+    let mut acknowledged = 0;
+    for run in 0..runs {
+        assert!(!clients[0].query("", "DROP DATABASE db").contains("error"));
+        assert!(!clients[0].query("", "CREATE DATABASE db WITH REPLICATION 3").contains("error"));
+        let mut load = Load::new(random.next()).of_a_cluster();
+        let mut faults = Vec::new();
+        load.run_on(&clients, || {
+            for _ in 0..FAULTS {
+                std::thread::sleep(Duration::from_millis(random.below(1_000)));
+                faults.push(disturb(&network, &mut random));
+                std::thread::sleep(Duration::from_millis(500 + random.below(6_000)));
+                network.heal();
+            }
+        });
+        let healed = Instant::now();
+        let when = format!("run {run} of seed {seed}: {}", faults.join("; "));
+        loop {
+            let stored: Vec<_> = clients.iter().map(load::read_all).collect();
+            if stored.iter().all(|one| *one == stored[0]) {
+                break;
+            }
+            let counts: Vec<_> = stored.iter().map(|one| one.len()).collect();
+            assert!(healed.elapsed() < EQUAL_WITHIN, "{when}: copies differ, points: {counts:?}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        println!("{when}; {} batches, equal after {:?}", load.acknowledged(), healed.elapsed());
+        load.check(&clients[0], &when);
+        acknowledged += load.acknowledged() as u64;
+    }
+    assert!(acknowledged > 10 * runs, "{acknowledged} batches in {runs} runs are no load");
+}

@@ -1,0 +1,286 @@
+//! Refused lines: SHOW REJECTS has them for a day, whichever way they came.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpStream, UdpSocket};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::support::{Client, Node, Reply, encode, free_port, wait_until};
+
+fn ask(client: &Client, headers: &[(&str, &str)], statement: &str) -> Reply {
+    client.request("POST", &format!("/query?q={}", encode(statement)), headers, b"")
+}
+
+fn now_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs()
+}
+
+/// What SHOW REJECTS has: reason, line, precision, sender.
+fn rejects(client: &Client, headers: &[(&str, &str)], database: &str) -> Vec<[String; 4]> {
+    let reply = ask(client, headers, &format!("SHOW REJECTS ON {database}"));
+    assert_eq!(reply.status, 200, "{}", reply.body);
+    let json: serde_json::Value = serde_json::from_str(&reply.body).expect("JSON");
+    let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
+    let text = |row: &serde_json::Value, at: usize| row[at].as_str().unwrap_or_default().to_owned();
+    let mut found: Vec<_> =
+        rows.iter().map(|row| [text(row, 1), text(row, 2), text(row, 5), text(row, 6)]).collect();
+    found.sort();
+    found
+}
+
+#[test]
+fn refused_lines_are_kept_with_their_reasons_and_outlast_a_restart() {
+    let mut node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db WITH DURATION 1d; CREATE DATABASE other");
+    let now = now_seconds();
+    assert_eq!(client.write("db=db&precision=s", &format!("m v=1 {now}")).status, 204);
+    let lines = format!("m v=\"x\" {now}\nm v=2 {now}\nm v= {now}\nm v=3 5\n\nm,time=a v=1 {now}");
+    assert_eq!(client.write("db=db&precision=s&u=eva&p=x", &lines).status, 400);
+    let conflict = "field type conflict: input field \"v\" on measurement \"m\" is type string, already exists as type float";
+    let time_tag = "invalid tag key: input tag \"time\" on measurement \"m\" is invalid";
+    let wanted = [
+        (conflict, format!("m v=\"x\" {now}")),
+        (time_tag, format!("m,time=a v=1 {now}")),
+        ("missing field value", format!("m v= {now}")),
+        ("points beyond retention policy", "m v=3 5".to_owned()),
+    ];
+    let wanted =
+        wanted.map(|(reason, line)| [reason.to_owned(), line, "s".to_owned(), "eva@127.0.0.1".to_owned()]);
+    wait_until("the lines are kept", || rejects(&client, &[], "db") == wanted);
+    assert!(rejects(&client, &[], "other").is_empty());
+    node.stop();
+    node.start_again();
+    // Another core may answer a moment before they are open.
+    wait_until("the lines are there again", || rejects(&node.client(), &[], "db") == wanted);
+}
+
+/// So long that it is read while it comes in.
+fn long_body(last: &str) -> String {
+    let host = "h".repeat(200);
+    (0..400).map(|at| format!("m,host={host} v={at} {at}\n")).collect::<String>() + last
+}
+
+#[test]
+fn refused_lines_of_long_bodies_are_there_from_the_second_time_on() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    // The next one may come over another core, which hears of the first a moment later.
+    wait_until("the line is kept", || {
+        assert_eq!(client.write("db=db", &long_body("m v\n")).status, 400);
+        rejects(&client, &[], "db").iter().any(|[_, line, ..]| line == "m v")
+    });
+}
+
+/// A connection that stays open, and so on its core.
+struct Lasting(BufReader<TcpStream>);
+
+impl Lasting {
+    fn open(client: &Client) -> Self {
+        Self(BufReader::new(TcpStream::connect(&client.address).expect("connected")))
+    }
+
+    /// Writes lines; the first line of the answer.
+    fn write(&mut self, database: &str, lines: &str) -> String {
+        let length = lines.len();
+        let head =
+            format!("POST /write?db={database} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
+        self.0.get_mut().write_all((head + lines).as_bytes()).expect("sent");
+        let (mut first, mut line, mut length) = (String::new(), String::new(), 0);
+        self.0.read_line(&mut first).expect("an answer");
+        while line != "\r\n" {
+            line.clear();
+            assert_ne!(self.0.read_line(&mut line).expect("a header"), 0, "closed within the answer");
+            if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
+                length = value.trim().parse().expect("a number");
+            }
+        }
+        self.0.read_exact(&mut vec![0; length]).expect("a body");
+        first
+    }
+}
+
+#[test]
+fn a_refusal_on_one_core_is_heard_of_by_all() {
+    const CORES: usize = 4;
+    let node = Node::start(&format!("[engine]\ncores = {CORES}"));
+    let client = node.client();
+    let mut tries = 0;
+    wait_until("each core keeps the first line it refuses after that", || {
+        tries += 1;
+        let database = format!("db{tries}");
+        client.query("", &format!("CREATE DATABASE {database}"));
+        // A new connection goes to the core with the fewest: each gets one.
+        let mut connections = Vec::new();
+        for at in 0..CORES {
+            connections.push(Lasting::open(&client));
+            let answer = connections[at].write(&database, &long_body(&format!("m v{at}\n")));
+            assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+            // The word takes a moment, longer on a busy machine.
+            std::thread::sleep(Duration::from_millis(20 * tries));
+        }
+        let kept = rejects(&client, &[], &database);
+        (1..CORES).all(|at| kept.iter().any(|[_, line, ..]| *line == format!("m v{at}")))
+    });
+}
+
+#[test]
+fn refused_lines_are_for_those_who_may_write() {
+    let node = Node::start("auth-enabled = true");
+    let client = node.client();
+    ask(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    let users = "CREATE DATABASE db; CREATE USER r WITH PASSWORD 'r'; CREATE USER w WITH PASSWORD 'w'; GRANT READ ON db TO r; \
+                 GRANT WRITE ON db TO w";
+    ask(&client, &[("Authorization", "Token root:x")], users);
+    assert_eq!(ask(&client, &[("Authorization", "Token r:r")], "SHOW REJECTS ON db").status, 403);
+    assert!(rejects(&client, &[("Authorization", "Token w:w")], "db").is_empty());
+}
+
+/// The section of a listener.
+fn listener(kind: &str, port: u16, rest: &str) -> String {
+    format!(
+        "[[{kind}]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\nbatch-timeout = \"20ms\"\n{rest}\n"
+    )
+}
+
+/// A line that SHOW REJECTS has to list.
+fn reject(reason: &str, line: &str, precision: &str, sender: &str) -> [String; 4] {
+    [reason, line, precision, sender].map(str::to_owned)
+}
+
+fn conflict(field: &str, measurement: &str, is: &str, exists: &str) -> String {
+    format!(
+        "field type conflict: input field \"{field}\" on measurement \"{measurement}\" is type {is}, already exists as type {exists}"
+    )
+}
+
+/// Waits until a listener has made its database, and has it keep a day.
+fn keep_a_day(client: &Client, database: &str) {
+    let alter = format!("ALTER RETENTION POLICY autogen ON {database} DURATION 1d SHARD DURATION 1h");
+    wait_until("there is a database", || !client.query("", &alter).contains("error"));
+}
+
+#[test]
+fn lines_refused_by_udp_and_tcp_are_listed_with_their_senders_and_outlast_a_restart() {
+    let (udp, tcp) = (free_port(), free_port());
+    let to_db = "database = \"db\"\nprecision = \"s\"";
+    let mut node = Node::start(&(listener("udp", udp, to_db) + &listener("tcp", tcp, to_db)));
+    let client = node.client();
+    keep_a_day(&client, "db");
+    let now = now_seconds();
+    assert_eq!(client.write("db=db&precision=s", &format!("m v=1 {now}")).status, 204);
+
+    // One batch may hold datagrams of several senders.
+    for (sender, lines) in [
+        ("127.0.0.1", format!("m v=\"x\" {now}\nm v=2 {now}")),
+        ("127.0.0.2", format!("m v=3 5\nm v= {now}\n")),
+        ("127.0.0.1", "m s=\"open".to_owned()),
+    ] {
+        let socket = UdpSocket::bind((sender, 0)).expect("an address of this machine");
+        socket.send_to(lines.as_bytes(), ("127.0.0.1", udp)).expect("sent");
+    }
+    let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", tcp)).expect("connected"));
+    stream.get_mut().write_all(format!("m v=4 {now}\nm v=t {now}\nn\n\n").as_bytes()).expect("sent");
+    let mut answer = String::new();
+    while !answer.contains("ok 3\n") {
+        assert_ne!(stream.read_line(&mut answer).expect("an answer"), 0, "{answer}");
+    }
+
+    let mut wanted = [
+        reject(&conflict("v", "m", "string", "float"), &format!("m v=\"x\" {now}"), "s", "127.0.0.1"),
+        reject("points beyond retention policy", "m v=3 5", "s", "127.0.0.2"),
+        reject("missing field value", &format!("m v= {now}"), "s", "127.0.0.2"),
+        reject("unbalanced quotes", "m s=\"open", "s", "127.0.0.1"),
+        reject(&conflict("v", "m", "boolean", "float"), &format!("m v=t {now}"), "s", "127.0.0.1"),
+        reject("missing fields", "n", "s", "127.0.0.1"),
+    ];
+    wanted.sort();
+    wait_until("the lines are kept", || rejects(&client, &[], "db") == wanted);
+    node.stop();
+    node.start_again();
+    wait_until("the lines are there again", || rejects(&node.client(), &[], "db") == wanted);
+}
+
+#[test]
+fn who_logs_in_over_tcp_is_named_with_what_he_sent() {
+    let port = free_port();
+    let section = listener("tcp", port, "database = \"db\"");
+    let node = Node::start(&format!("auth-enabled = true\n{section}"));
+    let (client, root) = (node.client(), [("Authorization", "Token root:x")]);
+    ask(&client, &[], "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    ask(&client, &root, "CREATE DATABASE db; CREATE USER eva WITH PASSWORD 'y'; GRANT WRITE ON db TO eva");
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+    stream.write_all(b"# auth eva:y\nm v\n").expect("sent");
+    let wanted = [reject("invalid field format", "m v", "ns", "eva@127.0.0.1")];
+    wait_until("the line is kept", || rejects(&client, &root, "db") == wanted);
+}
+
+#[test]
+fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let types = folder.path().join("types.db");
+    std::fs::write(&types, "load v:GAUGE:0:U\n").expect("written");
+    let (graphite, opentsdb, collectd) = (free_port(), free_port(), free_port());
+    let node = Node::start(
+        &(listener("graphite", graphite, "database = \"g\"")
+            + &listener("opentsdb", opentsdb, "database = \"o\"")
+            + &listener("collectd", collectd, &format!("database = \"c\"\ntypesdb = {types:?}"))),
+    );
+    let client = node.client();
+    for database in ["g", "o", "c"] {
+        keep_a_day(&client, database);
+    }
+    let now = now_seconds();
+    assert_eq!(client.write("db=g&precision=s", &format!("text value=\"x\" {now}")).status, 204);
+
+    let send = |port: u16, lines: &str| {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+        stream.write_all(lines.as_bytes()).expect("sent");
+    };
+    send(graphite, &format!("good 1 {now}\nbad\nold 2 5\ntext 3 {now}\n"));
+    let kept = |database, mut wanted: Vec<[String; 4]>| {
+        wanted.sort();
+        let what = format!("what {database} refused is kept");
+        wait_until(&what, || rejects(&client, &[], database) == wanted);
+    };
+    let (here, beyond) = ("127.0.0.1", "points beyond retention policy");
+    kept(
+        "g",
+        vec![
+            reject("received \"bad\" which doesn't have required fields", "bad", "s", here),
+            reject(beyond, "old value=2 5000000000", "ns", here),
+            reject(
+                &conflict("value", "text", "float", "string"),
+                &format!("text value=3 {now}000000000"),
+                "ns",
+                here,
+            ),
+        ],
+    );
+
+    send(opentsdb, "put old 1000000000 1 host=a\nput m 15 1\n");
+    let http = Client { address: format!("127.0.0.1:{opentsdb}") };
+    let point = r#"{"metric":"m","timestamp":1000000000,"value":"much"}"#;
+    assert_eq!(http.request("POST", "/api/put", &[], point.as_bytes()).status, 400);
+    let point = r#"{"metric":"m","timestamp":1000000000,"value":2}"#;
+    assert_eq!(http.request("POST", "/api/put", &[], point.as_bytes()).status, 400);
+    kept(
+        "o",
+        vec![
+            reject(beyond, "old,host=a value=1 1000000000000000000", "ns", here),
+            reject("the timestamp has neither 10 digits nor 13", "put m 15 1", "s", here),
+            reject(
+                "the value is no number",
+                r#"{"metric":"m","timestamp":1000000000,"value":"much"}"#,
+                "s",
+                here,
+            ),
+            reject(beyond, "m value=2 1000000000000000000", "ns", here),
+        ],
+    );
+
+    // The host h, one load of 1.5, in 2017.
+    let load = b"\0\0\0\x06h\0\0\x01\0\x0c\0\0\0\0\x59\x68\x2f\0\0\x02\0\x09load\0\0\x04\0\x09load\0\0\x06\0\x0f\0\x01\x01\0\0\0\0\0\0\xf8\x3f";
+    UdpSocket::bind("127.0.0.1:0").expect("a port").send_to(load, ("127.0.0.1", collectd)).expect("sent");
+    kept("c", vec![reject(beyond, "load_v,host=h,type=load value=1.5 1500000000000000000", "ns", here)]);
+}

@@ -1,0 +1,587 @@
+//! Whole clusters in one thread, from a seed: clients write and delete through any node while nodes are killed and roads between
+//! them closed. Meanwhile others ask, and must see whatever was acknowledged some seconds ago, or a warning. Then all is well again, and
+//! soon every node must show everything.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::{or, yield_now};
+use tidemark::meta::apply::owners::wants_owners;
+use tidemark::meta::{Command, NodeInfo, ShardMove};
+use tidemark::runtime::Priority;
+use tidemark::runtime::sim::{Machine, Simulation};
+use tidemark::write::Consistency;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_net::socket::sim::{Faults, Network};
+
+use crate::node::{Around, Node, Place};
+use crate::oracle::random::number;
+use crate::oracle::{Book, Content, Random, Shape, Stored};
+use crate::peers::shown;
+
+pub const NODES: usize = 3;
+const CLIENTS: u64 = 3;
+/// Changes of a client in one round.
+const CHANGES_MAX: u64 = 12;
+const ROUNDS_MAX: u64 = 4;
+
+pub const STACK_BYTES: usize = 64 << 20;
+
+/// A measurement whose fields nobody knows beforehand.
+const NEW_FIELDS: &str = "new";
+
+/// Two writes of a point through different nodes are in the order of time if so long lies between them.
+const APART: Duration = Duration::from_millis(10);
+/// A client that hears nothing for so long asks another node.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// What was acknowledged so long ago is in every answer, unless that says otherwise.
+const SEEN_AFTER: Duration = Duration::from_secs(5);
+/// Copies for new owners wait until writes have ended, and come one after the other.
+const COPIED_MAX: Duration = Duration::from_secs(600);
+/// When nothing is wrong any more every node shows everything after so long.
+const RECOVERED_MAX: Duration = Duration::from_secs(10);
+
+const SHAPE: Shape =
+    Shape { series: 6, lines: 12, line_ns: 3_600_000_000_000, start_ns: 1_704_067_200_000_000_000 };
+
+/// Less than nodes may be away.
+const HINTS_AGE: Duration = Duration::from_secs(2);
+
+const GONE: &str = "the node is gone";
+
+/// What happened in all runs.
+#[derive(Debug, Default)]
+struct Tally {
+    acknowledged: u64,
+    refused: u64,
+    answers: u64,
+    warnings: u64,
+    fields: u64,
+    conflicts: u64,
+    /// By the death of the node that was asked.
+    cut_short: u64,
+    replaced: u64,
+    moved: u64,
+    /// Cores that knew of writes which nobody kept any more for a node that lacked them.
+    gaps: u64,
+    kills: u64,
+    cuts: u64,
+    recovery_ms_max: u64,
+}
+
+/// Where a node stands, whether it runs or not.
+struct Seat {
+    address: SocketAddr,
+    disk: SimDisk,
+    /// With what ends when it is killed.
+    running: Option<(Running, flume::Sender<()>)>,
+}
+
+#[derive(Clone)]
+pub struct Running {
+    pub node: Rc<Node>,
+    machine: Machine,
+    /// Closed when the node is killed.
+    alive: flume::Receiver<()>,
+}
+
+pub struct World {
+    pub simulation: Simulation,
+    network: Network,
+    seats: RefCell<Vec<Seat>>,
+    book: RefCell<Book>,
+    /// What was done to each batch, in order: when it was acknowledged, ns.
+    history: RefCell<BTreeMap<(u64, u64), Vec<Done>>>,
+    /// A node that somebody waits for a client to ask.
+    awaited: RefCell<Option<(usize, flume::Sender<()>)>>,
+    tally: RefCell<Tally>,
+    is_founded: Cell<bool>,
+    /// In some runs nodes are away for longer than writes are kept for them.
+    hints_age: Option<Duration>,
+    is_told: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Done {
+    content: Content,
+    acknowledged_ns: Option<u64>,
+}
+
+fn host(at: usize) -> IpAddr {
+    IpAddr::from([10, 0, 0, at as u8 + 1])
+}
+
+impl World {
+    pub fn new(seed: u64) -> Rc<Self> {
+        let seat = |at| Seat {
+            address: SocketAddr::new(host(at), 8088),
+            disk: SimDisk::new(seed * 10 + at as u64),
+            running: None,
+        };
+        let faults = Faults { delay_percent: 5, piece_bytes_max: 64 << 10, cut_after_bytes: None };
+        Rc::new(Self {
+            simulation: Simulation::new(seed),
+            network: Network::new(seed, faults),
+            seats: RefCell::new((0..NODES).map(seat).collect()),
+            book: RefCell::new(Book::new(SHAPE)),
+            history: RefCell::default(),
+            awaited: RefCell::default(),
+            tally: RefCell::default(),
+            is_founded: Cell::default(),
+            hints_age: seed.is_multiple_of(2).then_some(HINTS_AGE),
+            is_told: is_one(),
+        })
+    }
+
+    fn tell(&self, what: impl FnOnce() -> String) {
+        if self.is_told {
+            println!("{:>8} ms  {}", self.simulation.now_ns() / 1_000_000, what());
+        }
+    }
+
+    pub async fn start(&self, at: usize, cores: usize) -> Result<(), String> {
+        self.tell(|| format!("node {} starts with {cores} cores", at + 1));
+        let (address, disk) = {
+            let seat = &self.seats.borrow()[at];
+            (seat.address, seat.disk.clone())
+        };
+        let is_first = !self.is_founded.replace(true);
+        let others = (0..NODES).filter(|other| *other != at && !is_first);
+        let join: Vec<String> = others.map(|other| SocketAddr::new(host(other), 8088).to_string()).collect();
+        let machine = self.simulation.machine();
+        let place =
+            Place { network: self.network.clone(), address, join: join.join(","), hints_age: self.hints_age };
+        let node = Node::start_among(&machine.runtime(), &disk, cores, Around::Cluster(place)).await;
+        let node = Rc::new(node.map_err(|error| format!("node {} does not start: {error}", at + 1))?);
+        let (life, alive) = flume::bounded(0);
+        self.seats.borrow_mut()[at].running = Some((Running { node, machine, alive }, life));
+        Ok(())
+    }
+
+    /// Ends a node as it stands; with a cut of the power what was not synced is gone.
+    pub fn kill(&self, at: usize, is_power: bool) {
+        let Some((running, _life)) = self.seats.borrow_mut()[at].running.take() else { return };
+        self.tell(|| format!("node {} is killed{}", at + 1, if is_power { " by a power cut" } else { "" }));
+        self.network.end_listening(SocketAddr::new(host(at), 8088));
+        running.machine.kill();
+        let seat = &mut self.seats.borrow_mut()[at];
+        seat.disk = if is_power { seat.disk.crash() } else { seat.disk.kill() };
+        self.tally.borrow_mut().kills += 1;
+    }
+
+    /// A node loses its disk, and another takes its place.
+    async fn replace(&self, at: usize, cores: usize) -> Result<(), String> {
+        let runtime = self.simulation.runtime();
+        // What only one node has goes with its disk.
+        self.copied().await?;
+        // A moment after the start only the first votes: with its disk all would be lost.
+        runtime.sleep(Duration::from_secs(5)).await;
+        let old = self.running(at).ok_or("it runs")?.node.cores().node();
+        self.kill(at, true);
+        self.seats.borrow_mut()[at].disk = SimDisk::new(self.simulation.now_ns());
+        self.start(at, cores).await?;
+        self.tally.borrow_mut().replaced += 1;
+        let (text, helper) = (format!("DROP SERVER {old}"), self.running((at + 1) % NODES).ok_or("it runs")?);
+        for _ in 0..40 {
+            let dropped = self.ask(&helper, async { helper.node.query(0, &text).await }).await;
+            self.tell(|| format!("{text}: {:?}", dropped.as_ref().map(|_| ())));
+            if dropped.is_ok() {
+                return Ok(());
+            }
+            runtime.sleep(Duration::from_millis(500)).await;
+        }
+        Err(format!("{text} does not succeed"))
+    }
+
+    /// Until every shard has all its copies again.
+    pub async fn copied(&self) -> Result<(), String> {
+        let lacking = || {
+            let data = self.running(0).expect("it runs").node.cores().view().current();
+            data.live_shards().any(|(_, shard)| shard.moves()) || wants_owners(&data, &[])
+        };
+        for _ in 0..COPIED_MAX.as_secs() {
+            if !lacking() && self.gaps().await == 0 {
+                return Ok(());
+            }
+            self.simulation.runtime().sleep(Duration::from_secs(1)).await;
+        }
+        Err("some shards lack copies".to_owned())
+    }
+
+    /// A shard goes to another node.
+    async fn move_shard(&self, random: &mut Random) {
+        let Some(running) = self.running(0) else { return };
+        let cores = running.node.cores();
+        let data = cores.view().current();
+        let shards: Vec<_> = data.live_shards().collect();
+        let Some((group, shard)) = shards.get(random.below(shards.len().max(1) as u64) as usize) else {
+            return;
+        };
+        let is_on = |node: &&NodeInfo| shard.is_on(node.id);
+        let (from, to) = (data.nodes.iter().find(is_on), data.nodes.iter().find(|node| !is_on(node)));
+        let Some((from, to)) = from.zip(to) else { return };
+        let moves = vec![ShardMove { group: group.id, shard: shard.id, from: from.id, to: to.id }];
+        let moved = cores.propose(Command::MoveShards { moves: moves.clone() }).await;
+        self.tell(|| format!("{moves:?}: {moved:?}"));
+        self.tally.borrow_mut().moved += u64::from(moved.is_ok());
+    }
+
+    /// Cores that know of gaps.
+    async fn gaps(&self) -> u64 {
+        let mut count = 0;
+        for at in 0..NODES {
+            let Some(running) = self.running(at) else { continue };
+            for core in 0..running.node.count() {
+                let debts = running.node.cores().debts(core).await.ok().flatten();
+                count += u64::from(debts.is_none_or(|debts| debts.gaps.versions_from.is_some()));
+            }
+        }
+        count
+    }
+
+    pub fn disk(&self, at: usize) -> SimDisk {
+        self.seats.borrow()[at].disk.clone()
+    }
+
+    pub fn running(&self, at: usize) -> Option<Running> {
+        self.seats.borrow()[at].running.as_ref().map(|(running, _)| running.clone())
+    }
+
+    /// What a client hears from a node: nothing if that ends first.
+    async fn ask<T>(
+        &self,
+        running: &Running,
+        asked: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let gone = async {
+            let _ = running.alive.recv_async().await;
+            Err(GONE.to_owned())
+        };
+        let answer = self.simulation.runtime().timeout(PATIENCE, or(gone, asked)).await;
+        answer.unwrap_or_else(|| Err("no answer".to_owned()))
+    }
+
+    /// A client's changes, each through any node that runs.
+    async fn change(self: Rc<Self>, writer: u64, mut random: Random) {
+        let runtime = self.simulation.runtime();
+        for _ in 0..random.below(CHANGES_MAX) {
+            let change = self.book.borrow_mut().begin(writer, true, &mut random);
+            let key = (writer, change.number);
+            let done = Done { content: change.content, acknowledged_ns: None };
+            self.history.borrow_mut().entry(key).or_default().push(done);
+            let up: Vec<_> = (0..NODES).filter_map(|at| Some((at, self.running(at)?))).collect();
+            if up.is_empty() {
+                runtime.sleep(Duration::from_millis(200)).await;
+                continue;
+            }
+            let (at, running) = &up[random.below(up.len() as u64) as usize];
+            if self.awaited.borrow().as_ref().is_some_and(|(awaited, _)| awaited == at) {
+                // Whoever waits for it is woken.
+                self.awaited.take();
+            }
+            let core = random.below(running.node.count() as u64) as usize;
+            let result = match change.content {
+                Content::Version(version) => {
+                    let level =
+                        [Consistency::One, Consistency::Quorum, Consistency::All][random.below(3) as usize];
+                    let lines = SHAPE.lines(writer, change.number, version);
+                    let written = async {
+                        running.node.write_at(level, core, &lines).await.map_err(|error| error.to_string())
+                    };
+                    self.ask(running, written).await
+                }
+                Content::Absent => {
+                    let text = SHAPE.delete(writer, change.number);
+                    self.ask(running, async { running.node.query(core, &text).await.map(|_| ()) }).await
+                }
+            };
+            self.tell(|| format!("{change:?}: {result:?}"));
+            if random.below(4) == 0 {
+                self.write_new_field(running, core, &mut random).await;
+            }
+            match result {
+                Ok(()) => {
+                    self.book.borrow_mut().acknowledge(change);
+                    if let Some(last) =
+                        self.history.borrow_mut().get_mut(&key).and_then(|done| done.last_mut())
+                    {
+                        last.acknowledged_ns = Some(self.simulation.now_ns());
+                    }
+                    self.tally.borrow_mut().acknowledged += 1;
+                }
+                Err(error) => {
+                    let mut tally = self.tally.borrow_mut();
+                    tally.refused += 1;
+                    tally.cut_short += u64::from(error == GONE);
+                }
+            }
+            runtime.sleep(APART + Duration::from_millis(random.below(300))).await;
+        }
+    }
+
+    /// Several clients may think of a name at once, each with another type: whoever is first decides it, for all nodes.
+    async fn write_new_field(&self, running: &Running, core: usize, random: &mut Random) {
+        let name = self.simulation.now_ns() / 400_000_000;
+        let value = ["1i", "1.5", "true", "\"text\""][random.below(4) as usize];
+        let line = format!("{NEW_FIELDS},host=h{} f{name}={value} {}", random.below(5), SHAPE.start_ns);
+        let written = async {
+            running.node.write_at(Consistency::Quorum, core, &line).await.map_err(|error| error.to_string())
+        };
+        let written = self.ask(running, written).await;
+        self.tell(|| format!("{line}: {written:?}"));
+        let mut tally = self.tally.borrow_mut();
+        tally.fields += u64::from(written.is_ok());
+        tally.conflicts += u64::from(written.is_err_and(|error| error.contains("already exists as type")));
+    }
+
+    /// What a batch may look like to somebody who asks from this moment on.
+    fn may_be_seen(&self, writer: u64, number: u64, begun_ns: u64) -> Vec<Content> {
+        let history = self.history.borrow();
+        let done = history.get(&(writer, number)).map_or(&[][..], |done| done);
+        let is_old = |done: &Done| {
+            done.acknowledged_ns.is_some_and(|then| then + SEEN_AFTER.as_nanos() as u64 <= begun_ns)
+        };
+        let last = done.iter().rposition(is_old);
+        let mut seen: Vec<Content> = done[last.unwrap_or(0)..].iter().map(|done| done.content).collect();
+        if last.is_none() {
+            seen.push(Content::Absent);
+        }
+        seen
+    }
+
+    /// Asks while the load goes on.
+    async fn read(self: Rc<Self>, until: Rc<Cell<u64>>, mut random: Random) -> Result<(), String> {
+        let runtime = self.simulation.runtime();
+        while until.get() > 0 {
+            runtime.sleep(Duration::from_millis(random.below(400))).await;
+            let up: Vec<_> = (0..NODES).filter_map(|at| Some((at, self.running(at)?))).collect();
+            let Some((at, running)) = up.get(random.below(NODES as u64) as usize) else { continue };
+            let begun_ns = self.simulation.now_ns();
+            let core = random.below(running.node.count() as u64) as usize;
+            let answer = self.ask(running, running.node.read_all_and_warnings(core)).await;
+            let Ok((stored, warnings)) = answer else { continue };
+            self.tally.borrow_mut().answers += 1;
+            if warnings > 0 {
+                self.tally.borrow_mut().warnings += 1;
+                continue;
+            }
+            let judged = self
+                .book
+                .borrow()
+                .judge_by(stored, |writer, number, _| self.may_be_seen(writer, number, begun_ns));
+            judged.map_err(|wrong| {
+                format!("node {} answered at {} ms: {wrong}", at + 1, begun_ns / 1_000_000)
+            })?;
+        }
+        Ok(())
+    }
+
+    async fn load(self: &Rc<Self>, random: &mut Random) -> Result<(), String> {
+        let left = Rc::new(Cell::new(CLIENTS));
+        for writer in 0..CLIENTS {
+            let (world, left, random) = (Rc::clone(self), Rc::clone(&left), Random::new(random.next()));
+            self.simulation.runtime().spawn(Priority::Ingest, async move {
+                world.change(writer, random).await;
+                left.set(left.get() - 1);
+            });
+        }
+        Rc::clone(self).read(left, Random::new(random.next())).await
+    }
+
+    /// Kills a node when it has begun to serve a client, some steps later; or after a while, if none asks it.
+    async fn kill_in_the_midst(&self, at: usize, is_power: bool, steps: u64) {
+        let (sender, begun) = flume::bounded(1);
+        *self.awaited.borrow_mut() = Some((at, sender));
+        let _ = self.simulation.runtime().timeout(Duration::from_secs(1), begun.recv_async()).await;
+        for _ in 0..steps {
+            yield_now().await;
+        }
+        self.kill(at, is_power);
+    }
+
+    /// Something goes wrong, and is mended after a while.
+    async fn trouble(self: Rc<Self>, mut random: Random) -> Result<(), String> {
+        let runtime = self.simulation.runtime();
+        runtime.sleep(Duration::from_millis(random.below(1500))).await;
+        let (one, two) = (random.below(NODES as u64) as usize, random.below(NODES as u64 - 1) as usize);
+        let two = if two >= one { two + 1 } else { two };
+        let length = Duration::from_millis(random.below(6000));
+        match random.below(6) {
+            0 => {}
+            1..=3 => {
+                self.kill_in_the_midst(one, random.below(2) == 0, random.below(16)).await;
+                runtime.sleep(length).await;
+                self.start(one, 1 + random.below(2) as usize).await?;
+            }
+            4 => {
+                // All at once.
+                (0..NODES).for_each(|at| self.kill(at, true));
+                let starts = (0..NODES).map(|at| (at, 1 + random.below(2) as usize));
+                let starts = starts.map(|(at, cores)| self.start(at, cores)).collect();
+                tidemark_engine::together::together(starts).await.into_iter().collect::<Result<(), _>>()?;
+            }
+            _ => {
+                let is_one_way = random.below(2) == 0;
+                self.tell(|| format!("no way from {} to {}, one way: {is_one_way}", one + 1, two + 1));
+                self.network.open_road(host(one), host(two), false);
+                self.network.open_road(host(two), host(one), is_one_way);
+                self.tally.borrow_mut().cuts += 1;
+                runtime.sleep(length).await;
+                self.network.open_road(host(one), host(two), true);
+                self.network.open_road(host(two), host(one), true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Everything, as each node shows it.
+    async fn look(&self) -> Result<(), String> {
+        let (mut first, mut first_fields): (Option<Stored>, _) = (None, None);
+        for at in 0..NODES {
+            let running = self.running(at).ok_or("a node is missing")?;
+            let stored = self.ask(&running, running.node.read_all(0)).await;
+            let stored = stored.map_err(|error| format!("node {}: {error}", at + 1))?;
+            self.book.borrow().judge(stored.clone()).map_err(|wrong| format!("node {}: {wrong}", at + 1))?;
+            if let Some(first) = &first
+                && *first != stored
+            {
+                let differs = first
+                    .iter()
+                    .find(|(key, row)| stored.get(*key) != Some(*row))
+                    .or_else(|| stored.iter().find(|(key, _)| !first.contains_key(*key)));
+                return Err(format!("nodes 1 and {} differ: {differs:?}", at + 1));
+            }
+            first.get_or_insert(stored);
+            let mut fields = Vec::new();
+            for text in [
+                format!("SHOW FIELD KEYS FROM {NEW_FIELDS}"),
+                format!("SELECT * FROM {NEW_FIELDS} GROUP BY host"),
+            ] {
+                let answer = self.ask(&running, running.node.query(0, &text)).await;
+                fields.push(shown(&answer.map_err(|error| format!("node {}: {text}: {error}", at + 1))?));
+            }
+            if *first_fields.get_or_insert_with(|| fields.clone()) != fields {
+                return Err(format!(
+                    "node {} has other new fields: {fields:?}, not {first_fields:?}",
+                    at + 1
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn recover(&self) -> Result<(), String> {
+        let (runtime, begun_ns) = (self.simulation.runtime(), self.simulation.now_ns());
+        loop {
+            let looked = self.look().await;
+            let took_ns = self.simulation.now_ns() - begun_ns;
+            match looked {
+                Ok(()) => {
+                    let mut tally = self.tally.borrow_mut();
+                    tally.recovery_ms_max = tally.recovery_ms_max.max(took_ns / 1_000_000);
+                    return Ok(());
+                }
+                Err(wrong) if took_ns > RECOVERED_MAX.as_nanos() as u64 => return Err(wrong),
+                Err(wrong) => self.tell(|| format!("not yet: {wrong}")),
+            }
+            runtime.sleep(Duration::from_millis(500)).await;
+        }
+    }
+}
+
+async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
+    let mut random = Random::new(seed);
+    for at in 0..NODES {
+        world.start(at, 1 + random.below(2) as usize).await?;
+    }
+    let copies = [1, 2, 2, 3, 3, 3][random.below(6) as usize];
+    let first = world.running(0).ok_or("it has just been started")?;
+    first.node.query(0, &format!("CREATE DATABASE db WITH REPLICATION {copies}")).await?;
+    world.tell(|| format!("{copies} copies"));
+    for _ in 0..1 + random.below(ROUNDS_MAX) {
+        if copies > 1 && random.below(6) == 0 {
+            world.replace(random.below(NODES as u64) as usize, 1 + random.below(2) as usize).await?;
+        }
+        if random.below(3) == 0 {
+            world.move_shard(&mut random).await;
+        }
+        let (done, trouble) = flume::bounded(1);
+        let (troubled, random_trouble) = (Rc::clone(&world), Random::new(random.next()));
+        world.simulation.runtime().spawn(Priority::Ingest, async move {
+            let _ = done.send(troubled.trouble(random_trouble).await);
+        });
+        world.load(&mut random).await?;
+        trouble.recv_async().await.map_err(|_| "a panic")??;
+        let gaps = world.gaps().await;
+        world.tally.borrow_mut().gaps += gaps;
+        world.recover().await?;
+    }
+    world.copied().await?;
+    world.recover().await
+}
+
+#[test]
+fn a_cluster_keeps_its_word_through_kills_and_cuts() {
+    // Futures of a whole cluster are deep.
+    let tested = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(try_seeds);
+    if let Err(failure) = tested.expect("a thread").join() {
+        std::panic::resume_unwind(failure);
+    }
+}
+
+/// Of one seed it is told what happens.
+fn is_one() -> bool {
+    let is_set = |name| std::env::var_os(name).is_some();
+    is_set("TIDEMARK_CLUSTER_SEED") && !is_set("TIDEMARK_CLUSTER_SEEDS")
+}
+
+fn try_seeds() {
+    let first = number("TIDEMARK_CLUSTER_SEED", 1);
+    let count = number("TIDEMARK_CLUSTER_SEEDS", if is_one() { 1 } else { 300 });
+    if is_one() {
+        tracing_subscriber::fmt().without_time().with_test_writer().init();
+    }
+    let mut sum = BTreeMap::<&str, u64>::new();
+    for seed in first..first + count {
+        let world = World::new(seed);
+        let running = Rc::clone(&world);
+        let ran = catch_unwind(AssertUnwindSafe(|| {
+            running.simulation.clone().block_on(run(Rc::clone(&running), seed))
+        }));
+        let failure = match ran {
+            Ok(Ok(())) => None,
+            Ok(Err(wrong)) => Some(wrong),
+            Err(_) => Some("a panic, told above".to_owned()),
+        };
+        if let Some(failure) = failure {
+            panic!(
+                "seed {seed}: {failure}\nreplay: TIDEMARK_CLUSTER_SEED={seed} cargo test --features sim --test sim cluster -- --nocapture"
+            );
+        }
+        let tally = world.tally.borrow();
+        for (name, count) in [
+            ("acknowledged", tally.acknowledged),
+            ("refused", tally.refused),
+            ("fields", tally.fields),
+            ("conflicts", tally.conflicts),
+            ("answers", tally.answers),
+            ("warnings", tally.warnings),
+            ("cut short", tally.cut_short),
+            ("kills", tally.kills),
+            ("replaced", tally.replaced),
+            ("moved", tally.moved),
+            ("gaps", tally.gaps),
+            ("cuts", tally.cuts),
+        ] {
+            *sum.entry(name).or_default() += count;
+        }
+        let slowest = sum.entry("slowest recovery, ms").or_default();
+        *slowest = (*slowest).max(tally.recovery_ms_max);
+    }
+    println!("{count} seeds from {first}: {sum:?}");
+    assert!(count < 30 || sum.values().all(|count| *count > 0), "{sum:?}");
+}

@@ -1,0 +1,137 @@
+//! Copies of a shard that are not what they should be are mended by the cluster itself.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tidemark::write::Consistency;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::SeriesKey;
+use tidemark_engine::store::ShardWrite;
+
+use crate::cluster::{NODES, STACK_BYTES, World};
+use crate::owners::row;
+
+const ROWS: i64 = 2_000;
+
+/// Three nodes, and a series of long ago.
+async fn begin(world: &World, copies: usize) {
+    for at in 0..NODES {
+        world.start(at, 1).await.expect("starts");
+    }
+    let first = world.running(0).expect("it runs").node;
+    first.query(0, &format!("CREATE DATABASE db WITH REPLICATION {copies}")).await.expect("created");
+    let lines: String =
+        (0..ROWS).map(|at| format!("m v={}i {}\n", at * 7_919 % 10_007, at * 1_000)).collect();
+    first.write_at(Consistency::All, 0, &lines).await.expect("written");
+}
+
+/// Waits until every node says that a field has so many values.
+async fn all_have(world: &World, field: &str, rows: i64, time: Duration) {
+    let runtime = world.simulation.runtime();
+    let end_ns = runtime.monotonic_ns() + time.as_nanos() as u64;
+    loop {
+        let mut answers = Vec::new();
+        for at in 0..NODES {
+            let node = world.running(at).expect("it runs").node;
+            let answer = node.query(0, &format!("SELECT {field} FROM m")).await;
+            answers.push(
+                answer.map(|answer| answer.series.iter().map(|series| series.rows() as i64).sum::<i64>()),
+            );
+        }
+        if answers.iter().all(|answer| *answer == Ok(rows)) {
+            return;
+        }
+        assert!(runtime.monotonic_ns() < end_ns, "{answers:?}");
+        runtime.sleep(Duration::from_secs(1)).await;
+    }
+}
+
+fn data_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
+    disk.files().into_iter().filter(|(path, _)| path.starts_with("data/") && path.ends_with(".tsm")).collect()
+}
+
+fn simulated<T: Future<Output = ()> + 'static>(test: impl FnOnce(Rc<World>) -> T + Send + 'static) {
+    let run = move || {
+        let world = World::new(1);
+        world.simulation.clone().block_on(test(world));
+    };
+    let tested = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(run);
+    if let Err(failure) = tested.expect("a thread").join() {
+        std::panic::resume_unwind(failure);
+    }
+}
+
+#[test]
+fn nodes_that_join_later_get_their_share_of_what_is_there() {
+    simulated(async |world| {
+        world.start(0, 2).await.expect("starts");
+        let first = world.running(0).expect("it runs").node;
+        first.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("created");
+        const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
+        let lines: String =
+            (0..ROWS).map(|at| format!("m,h=h{} v={at}i {}\n", at % 20, at * WEEK / 100)).collect();
+        first.write(0, &lines).await.expect("written");
+        for at in 1..NODES {
+            world.start(at, 1).await.expect("starts");
+        }
+        let shards = || {
+            let data = first.cores().view().current();
+            let held = data.nodes.iter().map(|node| data.shards_of(node.id).count());
+            (held.collect::<Vec<_>>(), data.live_shards().any(|(_, shard)| shard.moves()))
+        };
+        let runtime = world.simulation.runtime();
+        for _ in 0..600 {
+            runtime.sleep(Duration::from_secs(1)).await;
+            all_have(&world, "v", ROWS, Duration::ZERO).await;
+            let (held, is_moving) = shards();
+            if !is_moving && held.iter().max() <= held.iter().min().map(|least| least + 1).as_ref() {
+                return;
+            }
+        }
+        panic!("{:?}", shards());
+    });
+}
+
+#[test]
+fn a_damaged_copy_is_replaced_with_another_ones() {
+    simulated(async |world| {
+        begin(&world, 3).await;
+        world.simulation.runtime().sleep(Duration::from_secs(10)).await;
+        world.kill(1, false);
+        let disk = world.disk(1);
+        let files = data_files(&disk);
+        assert!(!files.is_empty());
+        files.iter().for_each(|(path, bytes)| disk.flip(path, bytes.len() / 2, 4));
+        let damaged = data_files(&disk);
+        world.start(1, 1).await.expect("starts");
+        // At first others answer for it.
+        world.simulation.runtime().sleep(Duration::from_secs(10)).await;
+        all_have(&world, "v", ROWS, Duration::from_secs(120)).await;
+        world.copied().await.expect("all copies are there again");
+        all_have(&world, "v", ROWS, Duration::from_secs(1)).await;
+        assert!(data_files(&disk).iter().all(|file| !damaged.contains(file)), "they are gone");
+    });
+}
+
+#[test]
+fn copies_that_differ_are_put_together() {
+    simulated(async |world| {
+        begin(&world, 2).await;
+        let key = SeriesKey::build(b"m", &[]);
+        let data = world.running(0).expect("it runs").node.cores().view().current();
+        let policy = data.retention_policy("db", "").expect("a policy");
+        let group = policy.group_at(2).expect("a group");
+        let shard = group.shard_for(key.hash());
+        // Each of them has a row that the other one never got.
+        for (owner, field) in shard.serving().zip(["v", "w"]) {
+            let nodes = (0..NODES).map(|at| world.running(at).expect("it runs").node);
+            let node = nodes.into_iter().find(|node| node.cores().node() == owner.0).expect("an owner");
+            let mut batch = row(&key, field, 2);
+            batch.set_version(node.cores().version());
+            let write = ShardWrite { shard: shard.id, group: group.id, batch };
+            node.cores().write(0, vec![write]).await.expect("written");
+        }
+        all_have(&world, "v", ROWS + 1, Duration::from_secs(600)).await;
+        all_have(&world, "w", 1, Duration::from_secs(60)).await;
+    });
+}
