@@ -31,9 +31,8 @@ fn prepared(configuration: &str) -> Node {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let second = 1_000_000_000;
-    let text = "ab".repeat(300);
     for body in [
-        lines(2_000, |at| format!("text,host=h{} s=\"{text}\" {}", at % 20, at * second)),
+        lines(2_000, |at| format!("text,host=h{} s=\"{}\" {}", at % 20, unlike(at), at * second)),
         lines(20_000, |at| format!("m,host=a v={} {}", at % 100, at * second)),
         lines(2_000, |at| format!("kind{at},host=a v=1 1")),
         lines(10_000, |at| format!("tagged,t={} v=1 1", unlike(at))),
@@ -68,7 +67,7 @@ fn listing() -> String {
 fn statements() -> Vec<(&'static str, String)> {
     let times = |source: &str, count: usize| vec![source; count].join(", ");
     // No row matches, and to see that takes a step per state and byte.
-    let pattern = "[ab]*a[ab]{500}c";
+    let pattern = "[ab]*a[ab]{500}[c-z]";
     vec![
         ("listing", listing()),
         ("planning", format!("SELECT v FROM {}", times("/kind/", 50))),

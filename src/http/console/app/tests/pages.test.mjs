@@ -90,14 +90,16 @@ test('a query that runs is seen and ended', on(async () => {
   await page.getByText('SHOW RETENTION POLICIES ON').first().waitFor()
   await data.query('CREATE DATABASE slow')
   await data.write('slow', Array.from({ length: 2000 }, (_, at) => `text s="${'ab'.repeat(300)}" ${at + 1}`).join('\n'))
-  // No text matches, and to see that takes a step for each state and letter.
-  const long = `SELECT count(s) FROM ${Array(300).fill('text').join(', ')} WHERE s =~ /[ab]*a[ab]{500}c/`
-  const ended = data.query(long, { db: 'slow' }).then(() => 'done', error => error.message)
+  // It runs for as long as nobody reads its answer, however fast the machine is: that is more than sockets hold.
+  const q = `SELECT s FROM ${Array(300).fill('text').join(', ')}`
+  const body = new URLSearchParams({ q, db: 'slow', chunked: 'true' })
+  const unread = await fetch(data.url + 'query', { method: 'POST', headers: { 'Accept-Encoding': 'identity' }, body })
   await page.getByRole('button', { name: 'End it' }).first().waitFor()
   await picture(page, 'queries')
   await page.getByRole('button', { name: 'End it' }).first().click()
   await runIt()
-  assert.match(await ended, /query interrupted|killed/)
+  await page.getByText('Nothing runs at the moment').waitFor()
+  assert.match((await unread.text()).slice(-200), /query interrupted/)
 }))
 
 test('health shows figures, and the log of lately', on(async () => {
