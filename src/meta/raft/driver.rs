@@ -387,9 +387,14 @@ impl<D: Disk> Driver<D> {
         let mut ready = self.raw.ready();
         let committed = ready.take_committed_entries();
         self.shared.is_applying.set(!committed.is_empty());
-        self.send(ready.take_messages());
-        let late = ready.take_persisted_messages();
+        let (mut early, mut late) = (ready.take_messages(), ready.take_persisted_messages());
         let mut hard_state = ready.hs().unwrap_or(&self.raw.store().hard_state).clone();
+        if hard_state.term > self.raw.store().hard_state.term {
+            // The only voter leads without an election. If its term does not reach the disk it leads in the same one again, and
+            // whoever has heard it the first time keeps other entries under the same numbers.
+            late.append(&mut early);
+        }
+        self.send(early);
         if !ready.snapshot().is_empty() {
             let state = self.state_of(ready.snapshot())?;
             hard_state.commit = hard_state.commit.max(state.index);
