@@ -323,10 +323,27 @@ fn a_copy_of_a_shard_outlives_a_power_cut_right_after_it_came() {
     for shard in shards() {
         let listed = run(&owner, owner.begin_outgoing(shard, now)).expect("lists");
         let manifest = bring(&owner, &joining, shard, &listed, now);
-        run(&joining, joining.take_copy(shard, &manifest, now)).expect("taken");
+        run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("taken");
     }
     let back = block_on(open(&disk.crash(), peers())).expect("opens");
     assert_eq!(tidy(run(&back, scan(&back, false, 0)).expect("reads")), tidy(model));
+}
+
+#[test]
+fn a_shard_that_comes_back_to_a_node_gets_nothing_of_its_first_stay_from_the_wal() {
+    let write = Event::Write(vec![Point { measurement: 0, tag: 0, time: 1, fields: vec![(0, 7)] }]);
+    let (disk, now) = (SimDisk::new(2), SECOND);
+    let store = block_on(open(&disk, peers())).expect("opens");
+    run(&store, deliver(&store, &write, version(0), now)).expect("taken");
+    for shard in shards() {
+        run(&store, store.drop_shard(shard)).expect("it leaves");
+        store.set_joining([shard.shard].into_iter().collect());
+        // The row was deleted meanwhile, and the delete forgotten.
+        let copy = Manifest::default();
+        run(&store, store.take_copy(shard, &copy, &[store.replayed(shard)], now)).expect("taken");
+    }
+    let back = block_on(open(&disk.crash(), peers())).expect("opens");
+    assert_eq!(tidy(run(&back, scan(&back, false, 0)).expect("reads")), Model::new());
 }
 
 proptest! {

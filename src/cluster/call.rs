@@ -14,6 +14,8 @@ pub enum Call {
     Join,
     /// The catalogue's present index, or its state from an index on.
     Catalogue,
+    /// The clock of versions, for a node that starts.
+    Clock,
     /// Batches for shards of the node.
     Write,
     /// The types that hold for fields of a group.
@@ -28,7 +30,7 @@ pub enum Call {
     Files,
     /// Files for shards of the node, and the types of their fields, as programs bring them.
     Bring,
-    /// The node lacks writes that were given up as hints.
+    /// A node lacks writes that nobody keeps for it.
     Gaps,
     /// Rows or partials of shards of the node, in pieces.
     Scan,
@@ -39,11 +41,12 @@ pub enum Call {
 }
 
 impl Call {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
         Self::Catalogue,
+        Self::Clock,
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
@@ -63,6 +66,7 @@ impl Call {
             Self::Propose => 0x002,
             Self::Join => 0x003,
             Self::Catalogue => 0x004,
+            Self::Clock => 0x005,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -87,6 +91,7 @@ impl Call {
             | Self::Propose
             | Self::Join
             | Self::Catalogue
+            | Self::Clock
             | Self::RegisterFields
             | Self::Debts
             | Self::KnownFields

@@ -26,9 +26,6 @@ const LOOKS: Duration = Duration::from_secs(5);
 const AGAIN_NS: u64 = 7 * 86_400 * 1_000_000_000;
 const OPEN_AGAIN_NS: u64 = 3_600 * 1_000_000_000;
 
-/// A group is complete so long after its end, ns.
-const AFTER_END_NS: i64 = 3_600 * 1_000_000_000;
-
 /// The shard at hand.
 struct Comparison {
     shard: ShardRef,
@@ -78,7 +75,7 @@ fn next(
     is_there: impl Fn(NodeId) -> bool,
     is_due: impl Fn(ShardId) -> bool,
 ) -> Option<Comparison> {
-    let complete = data.live_shards().filter(|(group, _)| group.end.saturating_add(AFTER_END_NS) <= now);
+    let complete = data.live_shards().filter(|(group, _)| group.is_complete(now));
     let (group, shard) = complete
         .filter(|(_, shard)| shard.owners.len() > 1 && shard.owners[0].node == this && !shard.moves())
         .find(|(_, shard)| is_due(shard.id) && shard.serving().all(&is_there))?;

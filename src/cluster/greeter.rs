@@ -1,6 +1,5 @@
 //! The first words between nodes: how one finds another, and who may come in.
 
-use std::cell::Cell;
 use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
@@ -30,19 +29,16 @@ pub struct Greeter {
     pub runtime: Runtime,
     pub access: Access,
     connector: Rc<dyn Connector>,
-    /// The cluster's id and this node's, each 0 while there is none. Clones have it in common.
-    who: Rc<Cell<(u64, NodeId)>>,
 }
 
 impl Greeter {
-    /// Of a node without a name yet.
     pub fn new(runtime: Runtime, connector: Rc<dyn Connector>, access: Access) -> Self {
-        Self { runtime, access, connector, who: Rc::default() }
+        Self { runtime, access, connector }
     }
 
     /// How this node introduces itself from now on.
     pub fn call_itself(&self, cluster: u64, node: NodeId) {
-        self.who.set((cluster, node));
+        self.access.name.set(cluster, node);
     }
 
     /// Starts what moves the bytes of a connection. Not in the queue of small words: much may come at once, which has to leave turns to
@@ -55,7 +51,7 @@ impl Greeter {
     }
 
     pub fn node(&self) -> NodeId {
-        self.who.get().1
+        self.access.name.get().1
     }
 
     pub fn clock(&self) -> Clock {
@@ -64,7 +60,7 @@ impl Greeter {
     }
 
     fn identity(&self) -> Result<Identity, Error> {
-        let (cluster, NodeId(node)) = self.who.get();
+        let (cluster, NodeId(node)) = self.access.name.get();
         Ok(Identity { cluster, node, wall_ns: self.runtime.wall_ns(), room: ROOM, nonce: nonce()? })
     }
 

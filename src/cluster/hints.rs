@@ -10,7 +10,7 @@
 //!    where all is refused does the queue wait, longer each time.
 //! 4. Entries of shards that the node has no part in any more go to the present owners; those of shards that are gone go.
 //! 5. Beyond `max-size` and `max-age` the oldest segment goes and is counted. What its node lacks then is noted, and it gets that from
-//!    the other owners ([`gaps`]).
+//!    the other owners ([`gaps`]). So it is with what the disk does not take, and with queues that are damaged.
 
 pub mod gaps;
 mod queue;
@@ -26,10 +26,10 @@ use std::time::Duration;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Record;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{Batch, NodeId};
 use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::wait::{Gate, Signal};
-use tidemark_engine::wal::{Entry, record_of};
+use tidemark_engine::wal::{Entry, entries_of, record_of};
 
 use super::Nodes;
 use super::shard_copy::fetch_newer;
@@ -38,7 +38,7 @@ use crate::config::HintedHandoff;
 use crate::cores::{Cores, GapClocks, TaggedStats};
 use crate::meta::View;
 use crate::runtime::{LocalFuture, Priority, Runtime};
-use gaps::Gaps;
+use gaps::{Gap, Gaps};
 use queue::Queue;
 
 /// Bytes on their way into queues, after which writers wait.
@@ -48,6 +48,9 @@ const PENDING_BYTES_MAX: u64 = 32 << 20;
 pub trait Hints {
     /// Durable when it answers.
     fn keep(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>>;
+
+    /// A node lacks these writes, and they could not be kept: it gets them from the other owners.
+    fn note_unkept(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()>;
 
     /// Answers when what is on its way into the queues is little enough for more. Whoever writes waits for it first: a disk
     /// that is slower than the clients must slow them down, not lose what others lack.
@@ -117,6 +120,10 @@ pub struct Surroundings {
     pub fetch: Fetch,
     /// Up to which clock a node has all that comes to it by itself, as it was last heard.
     pub arrived: Rc<dyn Fn(NodeId) -> u64>,
+    /// That of versions, now.
+    pub clock: Rc<dyn Fn() -> u64>,
+    /// The index of the catalogue that every node knows, also those that are away.
+    pub common_index: Rc<dyn Fn() -> u64>,
 }
 
 /// See [`Surroundings::fetch`].
@@ -129,7 +136,10 @@ impl Surroundings {
     pub fn of(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
         let writes = Rc::new(Writes::new(cores.clone(), Rc::clone(&nodes)));
         let (fetching, asked, heard) = (cores.clone(), Rc::clone(&nodes), cores.clone());
+        let (counting, watching) = (cores.clone(), cores.clone());
         Self {
+            common_index: Rc::new(move || watching.lag().common_index),
+            clock: Rc::new(move || counting.version().0),
             runtime: cores.runtime().clone(),
             view: cores.view().clone(),
             nodes,
@@ -162,6 +172,8 @@ struct Inner<D: Disk> {
     opening: Gate,
     /// Queues of former starts that are not read yet.
     unread: Cell<usize>,
+    /// Raised when all are.
+    read: Signal,
     /// On their way into queues: how many writes, and their bytes.
     pending: Cell<(usize, u64)>,
     /// Raised when one of them has come to its end.
@@ -190,6 +202,7 @@ impl<D: Disk> HintQueues<D> {
             queues: RefCell::default(),
             opening: Gate::new(),
             unread: Cell::default(),
+            read: Signal::new(),
             pending: Cell::default(),
             written: Signal::new(),
             sending: Cell::default(),
@@ -203,13 +216,44 @@ impl<D: Disk> HintQueues<D> {
         let reading = queues.clone();
         queues.0.around.runtime.spawn(Priority::Background, async move {
             for (node, number) in left {
-                if let Err(error) = reading.queue(node, number).await {
+                let was_whole = reading.take_over(node, number).await.unwrap_or_else(|error| {
                     tracing::error!(%node, number, %error, "hints of a former start cannot be read");
+                    false
+                });
+                if !was_whole {
+                    reading.note_damaged(node).await;
                 }
                 reading.0.unread.set(reading.0.unread.get() - 1);
             }
+            reading.0.read.raise();
         });
         Ok(queues)
+    }
+
+    /// Opens a queue of a former run; whether it is whole. That run may have ended when a write was nowhere but here: so the last
+    /// ones are kept for all other owners, too.
+    async fn take_over(&self, node: NodeId, number: u64) -> Result<bool> {
+        let queue = self.queue(node, number).await?;
+        let Some(((first, last), since)) = queue.last_moments else { return Ok(queue.was_whole) };
+        let mut records = queue.read((first, last)).await?;
+        while let Some(record) = records.next().await?.filter(|record| record.sequence <= last) {
+            let (data, mut by_owner) = (self.0.around.view.current(), BTreeMap::<_, Vec<_>>::new());
+            for entry in entries_of(record.body).unwrap_or_default() {
+                let Entry::Write { shard, group, batch } = entry else { continue };
+                let is_late = Batch::version_of(batch).is_some_and(|(clock, _)| clock >= since);
+                let info = data.live_group(group).and_then(|group| group.shard(shard)).filter(|_| is_late);
+                for owner in info.into_iter().flat_map(|info| &info.owners).filter(|owner| owner.node != node)
+                {
+                    by_owner.entry(owner.node).or_default().push(Entry::Write { shard, group, batch });
+                }
+            }
+            for (owner, entries) in by_owner {
+                if self.keep(owner, &entries).await.is_err() {
+                    self.note_anywhere(owner, queue::gaps_of(&entries)).await;
+                }
+            }
+        }
+        Ok(queue.was_whole)
     }
 
     /// Whether this core looks after the queues of a number.
@@ -259,12 +303,17 @@ impl<D: Disk> HintQueues<D> {
         queue.drop_oldest(first, why).await
     }
 
-    /// Makes durable what this node lacks, and sees to it that it comes.
+    /// Makes durable what a node lacks, and sees to it that it comes.
     pub fn noting(&self) -> Lack {
         let queues = self.clone();
-        Rc::new(move |gaps| {
+        Rc::new(move |node, gaps| {
             let queues = queues.clone();
-            Box::pin(async move { queues.0.gaps.note_own(&gaps).await })
+            Box::pin(async move {
+                match node == queues.0.around.nodes.this() {
+                    true => queues.0.gaps.note_own(&gaps).await,
+                    false => queues.0.gaps.note(node, &gaps).await,
+                }
+            })
         })
     }
 
@@ -306,6 +355,11 @@ impl<D: Disk> Hints for HintQueues<D> {
             let _pending = Pending::new(&queues.0, record.body_len() as u64);
             queues.append(node, record).await
         })
+    }
+
+    fn note_unkept(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()> {
+        let queues = self.clone();
+        Box::pin(async move { queues.note_anywhere(node, gaps).await })
     }
 
     fn room(&self) -> LocalFuture<()> {

@@ -9,6 +9,7 @@
 
 mod access;
 pub mod call;
+pub mod clock;
 pub mod compare;
 mod greeter;
 pub mod hints;

@@ -1,7 +1,7 @@
 //! The catalogue over the calls between nodes: the way of the consensus to the other members, their questions to it, and how a
 //! node becomes one of them.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use tidemark_engine::coded_struct;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::coded::{self, Coded, Malformed, take_byte};
 
-use super::{Answer, Call, Nodes};
+use super::{Answer, Call, Nodes, clock};
+use crate::cores::Cores;
 use crate::meta::{Asked, Command, Data, Link, MetaError, MetaStore, NodeInfo};
 use crate::runtime::{LocalFuture, Priority, Runtime};
 
@@ -110,11 +111,18 @@ pub struct CatalogueCalls {
     address: String,
     /// Nodes that have moved while there was perhaps no leader to write it down: from where, and to where.
     moved: RefCell<BTreeMap<NodeId, (String, String)>>,
+    /// As soon as their clock is set.
+    cores: OnceCell<Cores>,
 }
 
 impl CatalogueCalls {
     pub fn new(meta: MetaStore, nodes: Rc<dyn Nodes>, runtime: Runtime, address: String) -> Self {
-        Self { meta, nodes, runtime, address, moved: RefCell::default() }
+        Self { meta, nodes, runtime, address, moved: RefCell::default(), cores: OnceCell::new() }
+    }
+
+    /// From now on nodes that start are told the clock.
+    pub(super) fn tell_clock_of(&self, cores: &Cores) {
+        let _ = self.cores.set(cores.clone());
     }
 
     /// Answers a call if it is one of the catalogue's.
@@ -126,6 +134,10 @@ impl CatalogueCalls {
             Call::Join => match coded::whole(&body) {
                 Ok(request) => coded::bytes_of(&self.join(request).await),
                 Err(_) => return answer.unsupported(),
+            },
+            Call::Clock => match clock::serve(self.cores.get(), &body) {
+                Some(bytes) => bytes,
+                None => return answer.unsupported(),
             },
             _ => return answer.unsupported(),
         };

@@ -35,10 +35,10 @@ use tidemark_engine::model::coded::{Coded, Malformed, bytes_of, take_byte, whole
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::scan::request::ShardRef;
 
-use super::hints::gaps::Gap;
+use super::hints::gaps::{Gap, OPEN};
 use super::writes::Lack;
 use super::{Call, CallError, NodeState, Nodes};
-use crate::cores::{Cores, FileRequest};
+use crate::cores::{CoreRequest, Cores, FileRequest};
 use crate::meta::apply::moves;
 use crate::meta::apply::owners::wants_owners;
 use crate::meta::{Command, Data, Leader, MetaStore, OwnerState};
@@ -302,6 +302,9 @@ async fn fetch(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, lack: &Lack) -
     let info = data.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or_else(gone)?;
     let lag = cores.lag();
     let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Silent);
+    // A delete from before this node joined comes only with the copy.
+    let open = || data.pending_deletes.iter().filter(|delete| !delete.left.contains(&nodes.this()));
+    let source = source.filter(|node| !open().any(|delete| delete.left.contains(node)));
     let source = source.min_by_key(|node| lag.is_behind(*node)).ok_or("no other owner is there")?;
     let from = OtherOwner { cores, nodes, node: source, shard, core };
     let manifest = from.ask(Wanted::All).await?;
@@ -310,7 +313,9 @@ async fn fetch(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, lack: &Lack) -
     let settled = Manifest::from_bytes(&manifest).map_or((0, 0), |manifest| manifest.settled);
     cores.file(core, FileRequest::TakeCopy { shard, manifest }).await.map_err(told)?;
     let ShardRef { shard, group } = shard;
-    lack(vec![Gap { shard, group, since: settled.0, until: cores.version().0 }]).await.map_err(told)?;
+    let until = if lag.common_index < info.epoch { OPEN } else { cores.version().0 };
+    let gap = Gap { shard, group, since: settled.0, until };
+    lack(nodes.this(), vec![gap]).await.map_err(told)?;
     Ok(fetched)
 }
 
@@ -324,6 +329,8 @@ pub async fn fetch_newer(
 ) -> Result<u64, String> {
     let core = place(cores, shard.shard, shard.group).ok_or("the shard is gone")?;
     let from = OtherOwner { cores, nodes, node, shard, core };
+    // The other node is not to write a file that this one cannot take.
+    cores.ask(core, CoreRequest::CheckWritable).await.map_err(|error| error.to_string())?;
     // What is older has been here, and what replaced it may have no version any more.
     let settled =
         cores.file(core, FileRequest::Settled { shard }).await.map_err(|error| error.to_string())?;

@@ -6,7 +6,8 @@
 //! - who is behind: others are asked for its shards meanwhile, if there are any;
 //! - who has ended, perhaps in the midst of giving a write to its owners: whoever took it keeps it for the others.
 //!
-//! A node that starts is behind until all that are there have said that it lacks nothing. One that is silent holds the marks
+//! A node that starts is behind until all that are there have said that it lacks nothing, and so is one that is cut off
+//! from most others. One that is silent holds the marks
 //! back until it is there again, or removed: it may keep writes for others, and know some that nobody else has. So does what a node
 //! lacks that nobody keeps for it any more: by the versions it is told what is newer.
 
@@ -14,11 +15,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::coded_struct;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::coded::whole;
 use tidemark_engine::together::together;
+use tidemark_engine::{Result, coded_struct};
 
+use super::hints::gaps::Gap;
+use super::writes::Lack;
 use super::{Call, NodeState, Nodes};
 use crate::cores::{CoreRequest, Cores, Debts, GapClocks, Lag};
 use crate::meta::{Data, Leader, MetaStore};
@@ -38,8 +41,11 @@ const MOMENT_NS: u64 = 1_000_000_000;
 /// A node that was not heard for so long is not there.
 const ABSENT_NS: u64 = 3_000_000_000;
 
+/// What was heard says nothing any more so long after it was asked for: this node may have stood still since.
+const VALID_NS: u64 = 4_000_000_000;
+
 /// A write is with all owners, or kept for them, so long after it was made: longer than a write may take.
-const SETTLED_NS: u64 = 15_000_000_000;
+pub(super) const SETTLED_NS: u64 = 15_000_000_000;
 
 /// What a node says when it is asked.
 #[derive(Debug, Clone, PartialEq)]
@@ -49,6 +55,8 @@ pub struct Word {
     /// Of its catalogue: a delete that it does not owe any more stands there, if it is not done.
     pub index: u64,
     pub clock: u64,
+    /// After a restart it may give versions from here on: no mark passes it.
+    pub ceiling: u64,
     /// What it was giving to others at lesser clocks is with them, or kept for them.
     pub settled: u64,
     /// The same of what it took from others.
@@ -64,7 +72,19 @@ pub struct Word {
     pub is_busy: bool,
 }
 
-coded_struct!(Word { run, index, clock, settled, others_settled, owed, lacking, gaps, arrived, is_busy });
+coded_struct!(Word {
+    run,
+    index,
+    clock,
+    ceiling,
+    settled,
+    others_settled,
+    owed,
+    lacking,
+    gaps,
+    arrived,
+    is_busy
+});
 
 impl Word {
     /// Since when something is to come to a node from here.
@@ -84,6 +104,11 @@ fn clock_of(clocks: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
 
 /// This node's answer to [`Call::Debts`]; `None`: it cannot say yet.
 pub async fn word(cores: &Cores) -> Option<Word> {
+    word_and_woken(cores).await.map(|(word, _)| word)
+}
+
+/// With the dormant nodes of which writes have come: they may have been back, and ended again, before they were heard.
+async fn word_and_woken(cores: &Cores) -> Option<(Word, Vec<NodeId>)> {
     let mut all: Option<Debts> = None;
     for debts in together((0..cores.count()).map(|core| cores.debts(core)).collect()).await {
         let debts = debts.ok()??;
@@ -92,23 +117,27 @@ pub async fn word(cores: &Cores) -> Option<Word> {
             None => debts,
         });
     }
-    let Debts { clock, settled, owed, gaps, is_busy } = all?;
-    Some(Word {
+    let Debts { clock, settled, owed, taken, gaps, is_busy } = all?;
+    let lag = cores.lag();
+    let woken = || lag.dormant.iter().filter(|(node, since)| taken.get(node) >= Some(since));
+    let word = Word {
         run: cores.started(),
         index: cores.view().current().index,
         clock,
+        ceiling: cores.ceiling(),
         settled,
-        others_settled: cores.lag().settled,
+        others_settled: woken().map(|(_, since)| *since).fold(lag.settled, u64::min),
         owed: owed.into_iter().collect(),
-        lacking: cores.lag().lacking.clone(),
+        lacking: lag.lacking.iter().map(|(node, _)| *node).collect(),
         gaps,
-        arrived: cores.lag().arrived,
+        arrived: lag.arrived,
         is_busy,
-    })
+    };
+    Some((word, woken().map(|(node, _)| *node).collect()))
 }
 
-/// On core 0, as long as the node runs.
-pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore) {
+/// On core 0, as long as the node runs. `lack` notes what a node lacks.
+pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack) {
     let (runtime, this) = (cores.runtime().clone(), NodeId(cores.node()));
     let mut watch = Watch {
         this,
@@ -116,11 +145,13 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore) {
         members: BTreeMap::new(),
         mark: 0,
         has_caught_up: false,
+        is_cut_off: false,
         is_behind: false,
     };
     let is_there = |node| nodes.state(node) != NodeState::Silent;
+    let mut warn_again_ns = 0;
     loop {
-        let data = cores.view().current();
+        let (data, asked_ns) = (cores.view().current(), runtime.monotonic_ns());
         if data.nodes.len() > 1 {
             let others = data.nodes.iter().map(|node| node.id).filter(|node| *node != this);
             let asked = others.map(|node| {
@@ -133,31 +164,42 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore) {
                     watch.heard(node, word, runtime.monotonic_ns());
                 }
             }
-            if let Some(word) = word(&cores).await {
+            let data = cores.view().current();
+            for (node, member) in watch.members.iter().filter(|(node, _)| data.node(**node).is_none()) {
+                if let Err(error) = inherit(&cores, &data, *node, member, &lack).await {
+                    tracing::error!(%node, %error, "what a removed node owed others may not reach them");
+                }
+            }
+            if let Some((word, woken)) = word_and_woken(&cores).await {
+                woken.into_iter().for_each(|node| watch.wake(node, runtime.monotonic_ns()));
                 watch.heard(this, word, runtime.monotonic_ns());
             }
-            let lag = watch.lag(&cores.view().current(), runtime.monotonic_ns(), is_there);
+            watch.is_cut_off = watch.misses_most(&data, runtime.monotonic_ns(), |node| nodes.has_ended(node));
+            let lag = watch.lag(&data, runtime.monotonic_ns(), is_there);
             let silent = silent(&data, this, &*nodes, runtime.monotonic_ns());
-            let lag = Lag { has_leader: meta.leader() != Leader::Unknown, silent, ..lag };
-            let told = (0..cores.count()).map(|core| cores.ask(core, CoreRequest::Follow(lag.clone())));
-            // A core that is gone ends the process.
-            let _ = together(told.collect()).await;
+            let (has_leader, valid_until_ns) = (meta.leader() != Leader::Unknown, Some(asked_ns + VALID_NS));
+            tell_cores(&cores, Lag { has_leader, silent, valid_until_ns, ..lag }).await;
             for (node, since) in watch.ended(runtime.monotonic_ns(), is_there) {
                 let clock = cores.version().0;
-                let handed_on = (0..cores.count()).map(|core| cores.hand_on(core, node, since)).collect();
                 let is_there = node == this || is_there(node);
-                match together(handed_on).await.into_iter().sum::<Result<u64, _>>() {
+                match hand_on(&cores, node, since).await {
                     Ok(count) => {
                         if count > 0 {
                             tracing::info!(%node, count, "writes that it was giving when it ended are kept for their other owners");
                         }
                         watch.handed_on(node, count, clock, runtime.monotonic_ns(), is_there);
                     }
+                    Err(_) if asked_ns < warn_again_ns => {}
                     Err(error) => {
+                        warn_again_ns = asked_ns + SETTLED_NS;
                         tracing::warn!(%node, %error, "what it was giving to others when it ended is not with them yet");
                     }
                 }
             }
+        } else if !watch.members.is_empty() {
+            // The last other node was removed.
+            (watch.members, watch.is_behind) = Default::default();
+            tell_cores(&cores, Lag { mark: watch.mark, settled: u64::MAX, ..Lag::default() }).await;
         }
         match watch.is_behind {
             true => runtime.sleep(AGAIN).await,
@@ -166,6 +208,38 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore) {
             false => runtime.beat().await,
         }
     }
+}
+
+/// Keeps what came from a node since a clock for its other owners; how many batches.
+async fn hand_on(cores: &Cores, node: NodeId, since: u64) -> Result<u64> {
+    together((0..cores.count()).map(|core| cores.hand_on(core, node, since)).collect())
+        .await
+        .into_iter()
+        .sum()
+}
+
+/// A node was removed, and its hints with it: whom it owed something gets that from the other owners.
+async fn inherit(cores: &Cores, data: &Data, removed: NodeId, member: &Member, lack: &Lack) -> Result<()> {
+    hand_on(cores, removed, member.settled).await?;
+    let Some((word, _)) = &member.word else { return Ok(()) };
+    for node in data.nodes.iter().map(|node| node.id) {
+        let Some(since) = word.lacked_by(node).filter(|since| *since < word.settled) else { continue };
+        let shared = data.shards_of(node).filter(|(_, shard, _)| shard.owners.len() > 1);
+        let gaps = shared.map(|(group, shard, _)| Gap {
+            shard: shard.id,
+            group: group.id,
+            since,
+            until: word.clock,
+        });
+        lack(node, gaps.collect()).await?;
+    }
+    Ok(())
+}
+
+async fn tell_cores(cores: &Cores, lag: Lag) {
+    let told = (0..cores.count()).map(|core| cores.ask(core, CoreRequest::Follow(lag.clone())));
+    // A core that is gone ends the process.
+    let _ = together(told.collect()).await;
 }
 
 fn silent(data: &Data, this: NodeId, nodes: &dyn Nodes, now_ns: u64) -> Vec<(NodeId, u64)> {
@@ -182,6 +256,7 @@ struct Watch {
     mark: u64,
     /// Whether this node has had everything since its start.
     has_caught_up: bool,
+    is_cut_off: bool,
     is_behind: bool,
 }
 
@@ -202,14 +277,27 @@ struct Member {
     word: Option<(Word, u64)>,
     /// The clock of the first one.
     first: u64,
-    /// What it gave lesser clocks is with all owners, as far as it came here. The greatest number: so is all.
+    /// What it gave lesser clocks is with all owners, as far as it came here.
     settled: u64,
+    /// It is silent, and nothing has come of it since.
+    is_dormant: bool,
     /// It has ended since it said so.
     has_ended: bool,
     /// When it is looked at again, while it is silent.
     again_ns: u64,
     /// When it came back, until it has what it missed.
     returned_ns: Option<u64>,
+}
+
+impl Member {
+    /// Of its catalogue, as far as it has said.
+    fn index(&self) -> u64 {
+        self.word.as_ref().map_or(0, |(word, _)| word.index)
+    }
+
+    fn fresh_word(&self, now_ns: u64) -> Option<&Word> {
+        self.word.as_ref().filter(|(_, heard_ns)| now_ns < heard_ns + ABSENT_NS).map(|(word, _)| word)
+    }
 }
 
 impl Watch {
@@ -220,6 +308,7 @@ impl Watch {
             word: None,
             first: 0,
             settled,
+            is_dormant: false,
             has_ended: false,
             again_ns: self.begun.ns + ABSENT_NS,
             returned_ns: None,
@@ -245,6 +334,7 @@ impl Watch {
             member.settled = word.settled;
         }
         member.again_ns = now_ns + ABSENT_NS;
+        member.is_dormant = false;
         member.word = Some((word, now_ns));
         self.members.insert(from, member);
     }
@@ -252,7 +342,7 @@ impl Watch {
     /// Whose last writes are to be kept for their other owners, and from which clock on; this node's are those of its former run.
     fn ended(&self, now_ns: u64, is_there: impl Fn(NodeId) -> bool) -> Vec<(NodeId, u64)> {
         let ended = self.members.iter().filter(|(node, member)| {
-            let is_long_silent = member.settled < u64::MAX && now_ns >= member.again_ns;
+            let is_long_silent = !member.is_dormant && now_ns >= member.again_ns;
             member.has_ended || is_long_silent && **node != self.this && !is_there(**node)
         });
         ended.map(|(node, member)| (*node, member.settled)).collect()
@@ -266,9 +356,15 @@ impl Watch {
         member.settled = match &member.word {
             Some((word, _)) if is_there => word.settled,
             // Not heard does not mean that it sends nothing.
-            _ if count > 0 => clock,
-            _ => u64::MAX,
+            _ => clock,
         };
+        member.is_dormant = !is_there && count == 0;
+    }
+
+    fn wake(&mut self, node: NodeId, now_ns: u64) {
+        if let Some(member) = self.members.get_mut(&node) {
+            (member.is_dormant, member.again_ns) = (false, now_ns + ABSENT_NS);
+        }
     }
 
     fn lag(&mut self, data: &Data, now_ns: u64, is_there: impl Fn(NodeId) -> bool) -> Lag {
@@ -284,7 +380,8 @@ impl Watch {
         let lacked = self
             .words()
             .flat_map(|word| word.owed.iter().map(|(_, clock)| *clock).chain(word.gaps.versions_from));
-        self.mark = self.mark.max(lacked.fold(arrived, u64::min));
+        let ceilings = self.words().map(|word| word.ceiling);
+        self.mark = self.mark.max(lacked.chain(ceilings).fold(arrived, u64::min));
         if !self.has_caught_up {
             let is_absent = |node| !is_there(node) && now_ns >= self.begun.ns + ABSENT_NS;
             let mut others = self.members.iter().filter(|(node, _)| **node != self.this);
@@ -292,11 +389,13 @@ impl Watch {
             self.has_caught_up = all_have_spoken && self.knows_catalogue(data) && self.has_all_from_before();
         }
         let lacking: Vec<NodeId> = self.members.keys().copied().filter(|node| self.lacks(*node)).collect();
-        let is_lacking =
-            |node: &NodeId| lacking.contains(node) || self.words().any(|word| word.lacking.contains(node));
+        let is_lacking = |node: &NodeId| {
+            lacking.contains(node)
+                || data.missed_delete(*node).is_some()
+                || self.fresh_words(now_ns).any(|word| word.lacking.contains(node))
+        };
         let mut behind: Vec<NodeId> = self.members.keys().copied().filter(is_lacking).collect();
-        self.is_behind =
-            !self.has_caught_up || behind.contains(&self.this) || data.missed_delete(self.this).is_some();
+        self.is_behind = !self.has_caught_up || self.is_cut_off || behind.contains(&self.this);
         behind.retain(|node| *node != self.this);
         if self.is_behind {
             behind.push(self.this);
@@ -314,18 +413,25 @@ impl Watch {
             returning.push(self.this);
         }
         let open = self.members.iter().filter(|(node, member)| **node != self.this || member.has_ended);
-        let settled = open.map(|(_, member)| member.settled).min().unwrap_or(u64::MAX);
+        let (dormant, open): (Vec<_>, Vec<_>) = open.partition(|(_, member)| member.is_dormant);
+        let settled = open.iter().map(|(_, member)| member.settled).min().unwrap_or(u64::MAX);
         let there = self.members.iter().filter(|(node, _)| **node == self.this || is_there(**node));
-        let known = there.map(|(_, member)| member.word.as_ref().map_or(0, |(word, _)| word.index));
-        let known_index = known.min().unwrap_or(0);
+        let known_index = there.map(|(_, member)| member.index()).min().unwrap_or(0);
         let words = self.members.iter().filter_map(|(node, member)| Some((*node, &member.word.as_ref()?.0)));
+        let lacked =
+            |node: &NodeId| Some((*node, self.words().filter_map(|word| word.lacked_by(*node)).min()?));
+        let lacking = lacking.iter().filter_map(lacked).collect();
         Lag {
             mark: self.mark,
             behind,
             returning,
             lacking,
             settled,
+            dormant: dormant.iter().map(|(node, member)| (**node, member.settled)).collect(),
             known_index,
+            common_index: self.members.values().map(Member::index).min().unwrap_or(0),
+            newest_index: self.words().map(|word| word.index).max().unwrap_or(0),
+            is_cut_off: self.is_cut_off,
             arrived,
             arrived_at: words.map(|(node, word)| (node, word.arrived)).collect(),
             ..Lag::default()
@@ -336,9 +442,21 @@ impl Watch {
         self.members.values().filter_map(|member| member.word.as_ref().map(|(word, _)| word))
     }
 
+    /// Of those that are there.
+    fn fresh_words(&self, now_ns: u64) -> impl Iterator<Item = &Word> {
+        self.members.values().filter_map(move |member| member.fresh_word(now_ns))
+    }
+
     fn somebody_is_busy(&self, now_ns: u64) -> bool {
-        let mut words = self.members.values().filter_map(|member| member.word.as_ref());
-        words.any(|(word, heard_ns)| word.is_busy && now_ns < heard_ns + ABSENT_NS)
+        self.fresh_words(now_ns).any(|word| word.is_busy)
+    }
+
+    /// Whether half of all nodes may go on without this one hearing of it.
+    fn misses_most(&self, data: &Data, now_ns: u64, has_ended: impl Fn(NodeId) -> bool) -> bool {
+        let is_heard = |node| self.members.get(&node).and_then(|member| member.fresh_word(now_ns)).is_some();
+        let is_missed = |node: &NodeId| !is_heard(*node) && !has_ended(*node);
+        let others = data.nodes.iter().map(|node| node.id).filter(|node| *node != self.this);
+        2 * others.filter(is_missed).count() >= data.nodes.len()
     }
 
     /// Whether the catalogue is at least that of all who have spoken.
@@ -381,163 +499,4 @@ impl Watch {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::meta::NodeInfo;
-
-    const SECOND: u64 = 1_000_000_000;
-
-    fn data(index: u64) -> Data {
-        let node = |id| NodeInfo {
-            id: NodeId(id),
-            http_address: String::new(),
-            tcp_address: String::new(),
-            is_meta: true,
-            is_data: true,
-            cores: 1,
-        };
-        Data { index, nodes: (1..=3).map(node).collect(), ..Data::default() }
-    }
-
-    /// What a node says at a second, and to whom it owes something since when.
-    fn word(at: u64, owed: &[(u64, u64)]) -> Word {
-        let owed = owed.iter().map(|(node, since)| (NodeId(*node), since * SECOND)).collect();
-        let clock = at * SECOND;
-        Word {
-            run: 50 * SECOND,
-            index: 5,
-            clock,
-            settled: clock,
-            others_settled: clock,
-            owed,
-            lacking: Vec::new(),
-            gaps: GapClocks::default(),
-            arrived: clock,
-            is_busy: false,
-        }
-    }
-
-    struct Case(Watch);
-
-    impl Case {
-        /// Node 1 has started at second 100 of all clocks; its former run ended at second 90.
-        fn new() -> Self {
-            let begun = Begun { clock: 100 * SECOND, former: 90 * SECOND, ns: 100 * SECOND };
-            let (this, members) = (NodeId(1), BTreeMap::new());
-            Self(Watch { this, begun, members, mark: 0, has_caught_up: false, is_behind: false })
-        }
-
-        fn hear(&mut self, at: u64, words: &[(u64, &[(u64, u64)])]) {
-            words.iter().for_each(|(from, owed)| self.0.heard(NodeId(*from), word(at, owed), at * SECOND));
-        }
-
-        /// The mark in seconds, and who is behind.
-        fn at(&mut self, at: u64, gone: &[u64]) -> (u64, Vec<u64>) {
-            let lag = self.0.lag(&data(5), at * SECOND, |node| !gone.contains(&node.0));
-            (lag.mark / SECOND, lag.behind.into_iter().map(|node| node.0).collect())
-        }
-
-        fn ended(&mut self, at: u64, gone: &[u64]) -> Vec<(u64, u64)> {
-            let ended = self.0.ended(at * SECOND, |node| !gone.contains(&node.0));
-            ended.into_iter().map(|(node, since)| (node.0, since / SECOND)).collect()
-        }
-    }
-
-    #[test]
-    fn a_node_that_starts_is_behind_until_all_have_said_that_it_lacks_nothing() {
-        let mut case = Case::new();
-        case.hear(101, &[(1, &[]), (2, &[(1, 99)])]);
-        assert_eq!(case.at(101, &[]), (0, vec![1]), "the third has said nothing");
-        case.hear(102, &[(1, &[]), (2, &[(1, 99)]), (3, &[])]);
-        assert_eq!(case.at(102, &[]), (99, vec![1]), "the second keeps something for it");
-        case.hear(103, &[(1, &[]), (2, &[(1, 103)]), (3, &[])]);
-        assert_eq!(case.at(103, &[]), (103, vec![]), "what comes now is no delay");
-        let mut without_third = Case::new();
-        without_third.hear(101, &[(1, &[]), (2, &[])]);
-        assert_eq!(without_third.at(101, &[3]).1, [1], "it may answer soon");
-        assert_eq!(without_third.at(104, &[3]), (0, vec![]), "it is not there, and may keep something");
-    }
-
-    #[test]
-    fn whoever_lacks_something_for_longer_than_a_moment_is_behind() {
-        let mut case = Case::new();
-        case.hear(110, &[(1, &[]), (2, &[(3, 109)]), (3, &[])]);
-        assert_eq!(case.at(110, &[]), (109, vec![]), "this node may have to give it");
-        case.hear(112, &[(1, &[]), (2, &[(3, 109), (1, 108)]), (3, &[])]);
-        assert_eq!(case.at(112, &[]), (109, vec![3, 1]), "a mark never goes back");
-        // Who cannot reach the second hears it from the third.
-        let mut cut_off = Case::new();
-        cut_off.hear(110, &[(1, &[]), (2, &[]), (3, &[])]);
-        cut_off.0.heard(NodeId(3), Word { lacking: vec![NodeId(1)], ..word(112, &[]) }, 112 * SECOND);
-        assert_eq!(cut_off.at(112, &[2]).1, [1]);
-    }
-
-    #[test]
-    fn a_node_that_is_silent_holds_the_mark_until_it_is_there_again_or_removed() {
-        let mut case = Case::new();
-        case.hear(110, &[(1, &[]), (2, &[]), (3, &[])]);
-        case.hear(130, &[(1, &[]), (2, &[])]);
-        assert_eq!(case.at(130, &[3]), (110, vec![]));
-        let mut without_third = data(5);
-        without_third.nodes.pop();
-        assert_eq!(case.0.lag(&without_third, 130 * SECOND, |_| true).mark, 130 * SECOND);
-    }
-
-    #[test]
-    fn versions_are_kept_while_a_node_fetches_what_nobody_keeps_for_it_any_more() {
-        let mut case = Case::new();
-        case.hear(110, &[(1, &[]), (2, &[]), (3, &[])]);
-        case.at(110, &[]);
-        let (since, versions_from) = (vec![(NodeId(3), 112 * SECOND)], Some(112 * SECOND));
-        let gaps = GapClocks { since, versions_from };
-        case.hear(120, &[(1, &[]), (3, &[])]);
-        case.0.heard(NodeId(2), Word { gaps, ..word(120, &[]) }, 120 * SECOND);
-        let lag = case.0.lag(&data(5), 120 * SECOND, |_| true);
-        assert_eq!((lag.mark, lag.arrived, lag.behind), (112 * SECOND, 120 * SECOND, vec![NodeId(3)]));
-    }
-
-    #[test]
-    fn a_catalogue_that_lags_may_lack_a_delete() {
-        let mut case = Case::new();
-        case.hear(110, &[(1, &[]), (2, &[]), (3, &[])]);
-        let lag = case.0.lag(&data(4), 110 * SECOND, |_| true);
-        assert_eq!((lag.mark, lag.behind), (0, vec![NodeId(1)]));
-        assert_eq!(case.at(110, &[]), (110, vec![]));
-    }
-
-    #[test]
-    fn what_a_node_was_giving_when_it_ended_is_handed_on_once() {
-        let mut case = Case::new();
-        case.hear(110, &[(1, &[]), (2, &[]), (3, &[])]);
-        case.at(110, &[]);
-        assert_eq!(case.ended(112, &[3]), [], "it may be back in a moment");
-        assert_eq!(case.ended(113, &[3]), [(3, 110)]);
-        case.0.handed_on(NodeId(3), 2, 113 * SECOND, 113 * SECOND, false);
-        assert_eq!(case.ended(120, &[3]), []);
-        assert_eq!(case.ended(128, &[3]), [(3, 113)], "something came since");
-        case.0.handed_on(NodeId(3), 0, 128 * SECOND, 128 * SECOND, false);
-        assert_eq!(case.ended(200, &[3]), []);
-        // The second comes back as another run before anybody has missed it.
-        case.0.heard(NodeId(2), Word { run: 201 * SECOND, ..word(202, &[]) }, 202 * SECOND);
-        assert_eq!(case.ended(202, &[3]), [(2, 110)]);
-        assert_eq!(
-            case.0.lag(&data(5), 202 * SECOND, |_| true).settled,
-            110 * SECOND,
-            "others must not forget yet"
-        );
-        case.0.handed_on(NodeId(2), 1, 202 * SECOND, 202 * SECOND, true);
-        assert_eq!(case.ended(203, &[3]), []);
-        assert_eq!(case.0.lag(&data(5), 203 * SECOND, |_| true).settled, 202 * SECOND);
-    }
-
-    #[test]
-    fn a_node_that_comes_back_hands_on_what_it_and_others_that_ended_meanwhile_were_giving() {
-        let mut case = Case::new();
-        case.0.heard(NodeId(1), Word { run: 100 * SECOND, ..word(101, &[]) }, 101 * SECOND);
-        case.0.heard(NodeId(2), Word { run: 95 * SECOND, ..word(101, &[]) }, 101 * SECOND);
-        case.hear(101, &[(3, &[])]);
-        assert_eq!(case.ended(101, &[]), [(1, 75), (2, 75)], "the third was there all the time");
-        case.0.handed_on(NodeId(1), 5, 101 * SECOND, 101 * SECOND, true);
-        assert_eq!(case.ended(101, &[]), [(2, 75)]);
-    }
-}
+mod tests;

@@ -9,7 +9,7 @@
 //!                                      3 refused, text
 //!     fields, asked      varint group, the fields with the types they were given
 //!     fields, answered   u8 0 the fields with the types that hold | 1 refused, text
-//!     gaps, asked        what the node lacks ([`Gap`])
+//!     gaps, asked        varint a node, what it lacks ([`Gap`])
 //!     gaps, answered     u8 0 it has noted that
 //!
 //! Batches: docs/formats/batch.md. They come checked, so that the owner takes all of each. The rest is written as plain
@@ -136,8 +136,8 @@ pub struct Writes {
     lack: Option<Lack>,
 }
 
-/// Makes durable what this node lacks.
-pub type Lack = Rc<dyn Fn(Vec<Gap>) -> LocalFuture<tidemark_engine::Result<()>>>;
+/// Makes durable what a node lacks.
+pub type Lack = Rc<dyn Fn(NodeId, Vec<Gap>) -> LocalFuture<tidemark_engine::Result<()>>>;
 
 /// This node's shards, as of an index of the catalogue.
 #[derive(Default)]
@@ -152,7 +152,7 @@ impl Writes {
         Self { cores, nodes, held: RefCell::default(), lack: None }
     }
 
-    /// What other nodes say that this one lacks is noted there.
+    /// What other nodes say that somebody lacks is noted there.
     pub fn noting_gaps<D: Disk>(self, hints: &HintQueues<D>) -> Self {
         Self { lack: Some(hints.noting()), ..self }
     }
@@ -167,7 +167,8 @@ impl Writes {
             Call::Bring => outside::serve(&self.cores, body).await,
             Call::Debts => Some(coded::bytes_of(&watch::word(&self.cores).await)),
             Call::Gaps => {
-                let noted = self.lack.as_ref()?(coded::whole(body).ok()?).await;
+                let (node, gaps) = coded::whole(body).ok()?;
+                let noted = self.lack.as_ref()?(node, gaps).await;
                 Some(if noted.is_ok() { vec![0] } else { Vec::new() })
             }
             _ => None,

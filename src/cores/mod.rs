@@ -143,7 +143,8 @@ struct Inner {
     /// The greatest one in the WALs of this core's former run.
     replayed_clock: Cell<u64>,
     /// The clock when all was there to serve.
-    started: Cell<u64>,
+    started: Gauges,
+    ceiling: Gauges,
     under_way: UnderWay,
     lag: RefCell<Rc<Lag>>,
     /// The other cores that had a part in the last scan, if this core had one, too.
@@ -161,6 +162,8 @@ pub struct Mesh {
     schema_changes: Gauges,
     queries: Gauges,
     clocks: Gauges,
+    started: Gauges,
+    ceiling: Gauges,
 }
 
 /// One core's part of the [`Mesh`].
@@ -173,6 +176,8 @@ pub struct MeshEnd {
     schema_changes: Gauges,
     queries: Gauges,
     clocks: Gauges,
+    started: Gauges,
+    ceiling: Gauges,
 }
 
 impl MeshEnd {
@@ -199,13 +204,24 @@ impl Mesh {
             schema_changes: Gauges::new(cores),
             queries: Gauges::new(cores),
             clocks: Gauges::new(cores),
+            started: Gauges::new(1),
+            ceiling: Gauges::new(1),
         }
     }
 
     /// The part of each core, in order.
     pub fn into_ends(self) -> Vec<MeshEnd> {
-        let Self { senders, receivers, connections, quiet_connections, schema_changes, queries, clocks } =
-            self;
+        let Self {
+            senders,
+            receivers,
+            connections,
+            quiet_connections,
+            schema_changes,
+            queries,
+            clocks,
+            started,
+            ceiling,
+        } = self;
         let ends = receivers.into_iter().enumerate().map(|(core, receiver)| MeshEnd {
             core,
             senders: senders.clone(),
@@ -215,6 +231,8 @@ impl Mesh {
             schema_changes: schema_changes.clone(),
             queries: queries.clone(),
             clocks: clocks.clone(),
+            started: started.clone(),
+            ceiling: ceiling.clone(),
         });
         ends.collect()
     }
@@ -242,7 +260,8 @@ impl Cores {
             queries: end.queries.clone(),
             clock: Clock::new(end.clocks.clone(), end.core, node, wall_ns, monotonic_ns),
             replayed_clock: Cell::default(),
-            started: Cell::default(),
+            started: end.started.clone(),
+            ceiling: end.ceiling.clone(),
             under_way: UnderWay::default(),
             lag: RefCell::default(),
             scanned_with: RefCell::default(),
@@ -313,9 +332,9 @@ impl Cores {
         self.0.clock.see(clock, self.0.runtime.monotonic_ns());
     }
 
-    /// All that is given a version from now on belongs to this run.
+    /// All that is given a version from now on belongs to this run. Said by one core for all.
     pub fn note_start(&self) {
-        self.0.started.set(self.version().0);
+        self.0.started.set(0, self.version().0);
     }
 
     /// When the former run last wrote anything on this core.
@@ -325,7 +344,16 @@ impl Cores {
 
     /// What has a greater clock was not before this start.
     pub fn started(&self) -> u64 {
-        self.0.started.get()
+        self.0.started.max()
+    }
+
+    /// The clock that this node has on disk, ahead of the present one: see `cluster/clock.rs`.
+    pub fn ceiling(&self) -> u64 {
+        self.0.ceiling.max()
+    }
+
+    pub fn set_ceiling(&self, clock: u64) {
+        self.0.ceiling.set(0, clock);
     }
 
     /// Where is noted what gets a version here and goes to other nodes, too.

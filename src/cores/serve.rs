@@ -9,6 +9,7 @@ pub mod contents;
 pub mod files;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -202,6 +203,8 @@ pub struct Server<D: Disk> {
     contents: RefCell<contents::Contents>,
     /// When it was last looked how many values were written, how many, and whether they came fast.
     written: Cell<(u64, u64, bool)>,
+    /// See [`Debts::taken`].
+    taken: RefCell<BTreeMap<NodeId, u64>>,
 }
 
 impl<D: Disk> Local for Rc<Server<D>> {
@@ -240,7 +243,8 @@ impl<D: Disk> Server<D> {
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
     ) -> Self {
-        Self { store, cores, meta, services, contents: RefCell::default(), written: Cell::default() }
+        let (contents, written, taken) = Default::default();
+        Self { store, cores, meta, services, contents, written, taken }
     }
 
     async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
@@ -330,6 +334,12 @@ impl<D: Disk> Server<D> {
 
     async fn write(&self, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
         for write in &writes {
+            let version = write.batch.version();
+            self.taken
+                .borrow_mut()
+                .entry(node_of(version))
+                .and_modify(|clock| *clock = version.0.max(*clock))
+                .or_insert(version.0);
             let unknown = self.store.unknown_fields(write.group, &write.batch);
             for asked in unknown.chunks(FIELDS_ASKED_AT_ONCE) {
                 let known = self.cores.register_fields(write.group, asked.to_vec()).await?;
@@ -393,7 +403,8 @@ impl<D: Disk> Server<D> {
     fn debts(&self) -> Option<Debts> {
         let (clock, owed) = (self.cores.version().0, self.cores.under_way().oldest());
         let settled = owed.values().copied().fold(clock, u64::min);
-        let mut debts = Debts { clock, settled, owed, gaps: self.services.gaps(), is_busy: self.is_busy() };
+        let (taken, gaps) = (self.taken.borrow().clone(), self.services.gaps());
+        let mut debts = Debts { clock, settled, owed, taken, gaps, is_busy: self.is_busy() };
         for (node, clock) in self.services.hinted()? {
             debts.owe(node, clock);
         }

@@ -180,7 +180,12 @@ pub async fn open<D: Disk>(
     if data.nodes.len() > 1 {
         options.mark = 0;
         // Until it has heard of the others what it has missed.
-        cores.set_lag(Lag { behind: vec![node], returning: vec![node], ..Lag::default() });
+        cores.set_lag(Lag {
+            behind: vec![node],
+            returning: vec![node],
+            valid_until_ns: Some(0),
+            ..Lag::default()
+        });
     }
     options.on_replay = Rc::new(replayed.of_core(end.core));
     let (store, foreign) = Store::open(disk, options).await?;

@@ -58,6 +58,8 @@ pub struct Debts {
     pub settled: u64,
     /// By node, the least clock of what is to come to it from here.
     pub owed: BTreeMap<NodeId, u64>,
+    /// By node, the greatest clock of what came here from it.
+    pub taken: BTreeMap<NodeId, u64>,
     pub gaps: GapClocks,
     /// It takes so much that the next file is near: a mark that comes soon saves that its versions.
     pub is_busy: bool,
@@ -101,6 +103,10 @@ impl Debts {
         for (node, clock) in other.owed {
             self.owe(node, clock);
         }
+        for (node, clock) in other.taken {
+            let taken = self.taken.entry(node).or_default();
+            *taken = clock.max(*taken);
+        }
         self.gaps = self.gaps.and(other.gaps);
         self.is_busy |= other.is_busy;
         self
@@ -125,12 +131,22 @@ pub struct Lag {
     pub returning: Vec<NodeId>,
     /// The index of the catalogue that all know who are there.
     pub known_index: u64,
-    /// Those of them of which this node was told by who owes it to them.
-    pub lacking: Vec<NodeId>,
+    /// The one that all know, also those that are away.
+    pub common_index: u64,
+    /// The newest that anybody knows.
+    pub newest_index: u64,
+    /// Most others may go on without this node hearing of it.
+    pub is_cut_off: bool,
+    /// Until when all this may be believed, by this machine's clock. `None`: there is nobody to hear of.
+    pub valid_until_ns: Option<u64>,
+    /// Nodes that are behind, as this one was told by who owes it to them, each with the clock of the oldest thing it lacks.
+    pub lacking: Vec<(NodeId, u64)>,
     /// Nodes that are not heard, and since when by this machine's clock, ns.
     pub silent: Vec<(NodeId, u64)>,
     /// What others gave lesser clocks than this is with all its owners, as far as it came here.
     pub settled: u64,
+    /// Silent nodes that `settled` leaves out, as long as nothing comes of them that has this clock or a greater one.
+    pub dormant: Vec<(NodeId, u64)>,
     /// All of lesser clocks is here that others send by themselves; what they gave up is not.
     pub arrived: u64,
     /// The same of every node, as it was last heard.
@@ -169,17 +185,28 @@ mod tests {
         let gaps =
             |since: &[(NodeId, u64)], versions_from| GapClocks { since: since.to_vec(), versions_from };
         let (few, more) = (gaps(&[(one, 6)], Some(4)), gaps(&[(two, 9), (one, 5)], Some(5)));
-        let debts = Debts { clock: 10, settled: 7, owed: under_way.oldest(), gaps: few, is_busy: false };
+        let debts = Debts {
+            clock: 10,
+            settled: 7,
+            owed: under_way.oldest(),
+            taken: [(one, 4)].into(),
+            gaps: few,
+            is_busy: false,
+        };
         assert_eq!(debts.owed, BTreeMap::from([(two, 7)]));
         let both = debts.and(Debts {
             clock: 11,
             settled: 8,
             owed: BTreeMap::from([(one, 3), (two, 8)]),
+            taken: [(one, 2)].into(),
             gaps: more,
             is_busy: true,
         });
         let owed = BTreeMap::from([(one, 3), (two, 7)]);
         let gaps = gaps(&[(one, 5), (two, 9)], Some(4));
-        assert_eq!(both, Debts { clock: 10, settled: 7, owed, gaps, is_busy: true });
+        assert_eq!(
+            both,
+            Debts { clock: 10, settled: 7, owed, taken: [(one, 4)].into(), gaps, is_busy: true }
+        );
     }
 }

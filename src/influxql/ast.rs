@@ -115,6 +115,7 @@ pub enum Statement {
     ShowShards,
     ShowShardGroups,
     ShowServers,
+    ShowReplication,
     ShowRejects {
         database: Option<String>,
     },

@@ -224,6 +224,7 @@ impl Display for Statement {
             Self::ShowSubscriptions => f.write_str("SHOW SUBSCRIPTIONS"),
             Self::ShowShards => f.write_str("SHOW SHARDS"),
             Self::ShowShardGroups => f.write_str("SHOW SHARD GROUPS"),
+            Self::ShowReplication => f.write_str("SHOW REPLICATION"),
             Self::ShowServers => f.write_str("SHOW SERVERS"),
             Self::ShowStats { module: None } => f.write_str("SHOW STATS"),
             Self::ShowStats { module: Some(module) } => write!(f, "SHOW STATS FOR {}", quote_string(module)),

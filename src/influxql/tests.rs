@@ -138,6 +138,7 @@ fn our_own_words_are_understood() {
         "SHOW MEASUREMENTS ON db.*",
         "SHOW MEASUREMENTS ON db.rp WITH MEASUREMENT =~ /x/",
         "SHOW SERVERS",
+        "SHOW REPLICATION",
         "DROP SERVER 3",
         "SHOW REJECTS",
         "SHOW REJECTS ON db",

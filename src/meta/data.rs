@@ -312,6 +312,12 @@ impl RetentionPolicyInfo {
 }
 
 impl ShardGroupInfo {
+    /// Whether its time has been over for an hour: by then hardly anybody writes to it.
+    pub fn is_complete(&self, now: i64) -> bool {
+        const HOUR_NS: i64 = 3_600 * 1_000_000_000;
+        self.end.saturating_add(HOUR_NS) <= now
+    }
+
     pub fn range(&self) -> TimeRange {
         TimeRange::new(self.start, self.end)
     }

@@ -7,6 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
@@ -31,6 +32,8 @@ pub struct Machine {
     number: u64,
     /// What its wall clock is ahead of the others'.
     ahead_ns: Rc<Cell<i64>>,
+    /// While it stands still: who would have run.
+    frozen: Rc<RefCell<Option<Vec<Waker>>>>,
 }
 
 /// Of the tasks that belong to no machine.
@@ -81,7 +84,8 @@ impl Simulation {
     }
 
     pub fn machine(&self) -> Machine {
-        Machine { simulation: self.clone(), number: self.number() + 1, ahead_ns: Rc::default() }
+        let (ahead_ns, frozen) = Default::default();
+        Machine { simulation: self.clone(), number: self.number() + 1, ahead_ns, frozen }
     }
 
     pub fn now_ns(&self) -> u64 {
@@ -208,11 +212,32 @@ impl Machine {
     pub fn set_clock_ahead(&self, ahead_ns: i64) {
         self.ahead_ns.set(ahead_ns);
     }
+
+    /// None of its tasks runs until [`thaw`](Self::thaw), as after SIGSTOP.
+    pub fn freeze(&self) {
+        self.frozen.borrow_mut().get_or_insert_default();
+    }
+
+    pub fn thaw(&self) {
+        self.frozen.take().into_iter().flatten().for_each(Waker::wake);
+    }
+
+    /// Work that stands still with the machine.
+    pub fn hosting<F: Future + Unpin>(&self, mut work: F) -> impl Future<Output = F::Output> + use<F> {
+        let frozen = Rc::clone(&self.frozen);
+        poll_fn(move |cx| {
+            if let Some(waiting) = &mut *frozen.borrow_mut() {
+                waiting.push(cx.waker().clone());
+                return Poll::Pending;
+            }
+            Pin::new(&mut work).poll(cx)
+        })
+    }
 }
 
 impl Door for Machine {
     fn spawn(&self, _: Priority, task: LocalFuture<()>) {
-        self.simulation.start(self.number, task);
+        self.simulation.start(self.number, Box::pin(self.hosting(task)));
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {

@@ -148,7 +148,7 @@ pub async fn join<D: Disk>(
         let copies = shard_copy::run(cores.clone(), nodes_of_copies, meta.clone(), silent, hints.noting());
         cores.runtime().spawn(Priority::Background, copies);
         cores.runtime().spawn(Priority::Background, compare::run(cores.clone(), Rc::clone(&nodes)));
-        cores.runtime().spawn(Priority::Control, watch::run(cores.clone(), nodes, meta));
+        cores.runtime().spawn(Priority::Control, watch::run(cores.clone(), nodes, meta, hints.noting()));
         executor.catalogue_changed();
     }
     Ok(hints)
@@ -188,7 +188,7 @@ impl Service for Rc<Calls> {
         let calls = Rc::clone(self);
         Box::pin(async move {
             let answered = match call {
-                Call::Raft | Call::Propose | Call::Join | Call::Catalogue => {
+                Call::Raft | Call::Propose | Call::Join | Call::Catalogue | Call::Clock => {
                     let (answer, answered) = flume::bounded(1);
                     let _ = calls.catalogue.send(Forwarded { from, call, body, answer });
                     let Ok(answered) = answered.recv_async().await else { return };

@@ -79,7 +79,7 @@ const STATEMENTS: [&str; 13] = [
     "SELECT", "SHOW", "CREATE", "DROP", "DELETE", "ALTER", "EXPLAIN", "GRANT", "REVOKE", "SET", "KILL",
     "INSERT", "USE",
 ];
-const AFTER_SHOW: [&str; 18] = [
+const AFTER_SHOW: [&str; 21] = [
     "DATABASES",
     "MEASUREMENTS",
     "SERIES",
@@ -98,6 +98,9 @@ const AFTER_SHOW: [&str; 18] = [
     "SUBSCRIPTIONS",
     "SERIES CARDINALITY",
     "MEASUREMENT CARDINALITY",
+    "SERVERS",
+    "REPLICATION",
+    "REJECTS",
 ];
 const AFTER_CREATE: [&str; 5] = ["DATABASE", "RETENTION POLICY", "CONTINUOUS QUERY", "USER", "SUBSCRIPTION"];
 const AFTER_DROP: [&str; 8] = [

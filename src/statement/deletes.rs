@@ -3,11 +3,13 @@
 //! 1. The catalogue numbers a delete and lists those nodes.
 //! 2. The node that was asked has all of them carry it out, and answers its client when those that are there have done so. All of
 //!    this is a task of its own: a client that goes away leaves no delete half done.
-//! 3. Nodes that were away stay on the list. When they are back they carry it out, before they show anybody their rows.
+//! 3. Nodes that were away, or whose disk did not take it, stay on the list. As soon as they can they carry it out, before they show anybody their rows.
 //!
 //! One that a crash of the asked node cut short may be done in part. All copies have to be the same: it is carried out to the end,
 //! though its client heard of no success. Rows written meanwhile are safe: a delete takes rows of lesser versions than its own. A node that
 //! is alone keeps no versions: its next start says so and forgets the delete.
+//!
+//! One that the catalogue numbers after the asked node has given up waiting was begun nowhere, and is taken off the list.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,9 +22,9 @@ use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::together::together;
 
-use crate::cluster::{Answer, Call, CallError};
+use crate::cluster::{Answer, Call, CallError, watch};
 use crate::cores::{CoreRequest, Cores};
-use crate::meta::{Command, DeleteTarget, MetaError};
+use crate::meta::{Command, DeleteTarget, MetaError, PendingDelete};
 use crate::query::error::{QueryError, Result};
 use crate::query::source::peers::{Peers, Unanswered};
 use crate::query::source::pieces::{Piece, send, while_working};
@@ -30,6 +32,9 @@ use crate::runtime::Priority;
 
 /// After a missed delete that could not be carried out.
 const AGAIN: Duration = Duration::from_secs(1);
+
+/// A node whose catalogue lags for longer makes up for the delete later.
+const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A node that has been silent for longer does not go on with what it was asked.
 const GONE_AFTER: Duration = Duration::from_secs(15);
@@ -60,11 +65,12 @@ impl Deletes {
         let (asked, version) = (self.this(), self.cores.version());
         // Who has data is known only when it is numbered.
         let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
-        let on_its_way: Vec<_> =
+        let to_all: Vec<_> =
             nodes.into_iter().map(|node| self.cores.under_way().begin(node, version)).collect();
         let started = Command::StartDelete { version, asked, target: target.clone() };
         let id = self.cores.propose(started).await?.id;
         let data = self.cores.view().current();
+        let is_alone = data.nodes.len() < 2;
         let holders = data.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.left);
         // Without it the database is gone.
         let holders = holders.map_or(&[][..], |left| left);
@@ -77,17 +83,27 @@ impl Deletes {
                 // Nobody who is asked for a delete is behind.
                 Err(Unanswered::Behind) => {}
                 Err(Unanswered::Lost(reason)) => {
-                    tracing::info!(%node, id, reason, "a node carries a delete out when it is back");
+                    tracing::info!(%node, id, reason, "a node carries a delete out when it can");
                 }
             }
         }
         // One that failed is over everywhere: the client hears of it.
-        let noted = self.cores.propose(match failed {
+        let end = match failed {
             Some(_) => Command::FinishDelete { id },
             None => Command::NoteDelete { id, done },
-        });
-        let noted = noted.await;
-        drop(on_its_way);
+        };
+        let noted = self.cores.propose(end.clone()).await;
+        if noted.is_err() && !is_alone {
+            // Until it is noted those who missed it do not make up for it.
+            let (cores, open) = (self.cores.clone(), self.cores.under_way().begin(asked, version));
+            self.cores.runtime().spawn(Priority::Ingest, async move {
+                while cores.propose(end.clone()).await.is_err() {
+                    cores.runtime().sleep(AGAIN).await;
+                }
+                drop(open);
+            });
+        }
+        drop(to_all);
         failed.map_or(Ok(()), |error| Err(QueryError::Engine(error)))?;
         noted?;
         Ok(())
@@ -95,20 +111,30 @@ impl Deletes {
 
     async fn on(&self, node: NodeId, version: Version, target: &DeleteTarget) -> Result<(), Unanswered> {
         if node == self.this() {
-            return here(&self.cores, version, target).await.map_err(Unanswered::Failed);
+            let deleted = here(&self.cores, version, target).await;
+            // Other copies lose the rows whatever this disk does.
+            let has_others = self.cores.view().current().nodes.len() > 1;
+            return deleted.map_err(if has_others { Unanswered::from } else { Unanswered::Failed });
         }
-        self.peers.order(node, Call::Delete, bytes_of(&(version, target.clone()))).await
+        let epoch =
+            self.cores.view().current().live_shards().map(|(_, shard)| shard.epoch).max().unwrap_or(0);
+        self.peers.order(node, Call::Delete, bytes_of(&(version, target.clone(), epoch))).await
     }
 
-    /// Answers another node's [`Call::Delete`].
+    /// Answers another node's [`Call::Delete`]: its version, what it takes, and the newest epoch of any shard.
     pub async fn serve(&self, body: &[u8], answer: &mut dyn Answer) -> Result<(), CallError> {
-        let Ok((version, target)) = whole::<(Version, DeleteTarget)>(body) else {
+        let Ok((version, target, epoch)) = whole::<(Version, DeleteTarget, u64)>(body) else {
             answer.unsupported();
             return Ok(());
         };
         self.cores.see_clock(version.0);
         let cores = self.cores.clone();
-        let deleted = to_its_end(&self.cores, async move { here(&cores, version, &target).await });
+        let deleted = to_its_end(&self.cores, async move {
+            // Shards that it does not know yet would keep their rows.
+            let known = cores.runtime().timeout(CATALOGUE_WAIT_MAX, cores.view().reached(epoch)).await;
+            known.ok_or(Error::Cancelled)?;
+            here(&cores, version, &target).await
+        });
         let deleted = while_working(self.cores.runtime(), deleted, answer).await?;
         let piece = match deleted.unwrap_or(Err(Error::Closed)) {
             Ok(()) => Piece::Part { bytes: Vec::new(), is_last: true },
@@ -124,27 +150,45 @@ impl Deletes {
         }
         let deletes = self.clone();
         self.cores.runtime().spawn(Priority::Ingest, async move {
+            let mut is_told = false;
             while let Err(error) = settle(&deletes.cores).await {
-                tracing::warn!(%error, "a delete given while this node was away is not carried out yet");
+                if !std::mem::replace(&mut is_told, true) {
+                    tracing::warn!(%error, "a delete given while this node was away is not carried out yet");
+                }
                 deletes.cores.runtime().sleep(AGAIN).await;
             }
             deletes.is_catching_up.set(false);
         });
     }
 
-    /// Has deletes carried out to the end whose nodes have gone in the midst of them; on core 0, as long as the node runs.
+    /// Ends deletes that nobody works on any more; on core 0, as long as the node runs.
     pub async fn watch(self) {
         let runtime = self.cores.runtime();
         loop {
             runtime.beat().await;
             let data = self.cores.view().current();
             let is_gone = |node| self.peers.nodes().is_some_and(|nodes| nodes.silence(node) >= GONE_AFTER);
-            let mut open = data.pending_deletes.iter().filter(|delete| !delete.is_answered);
-            if let Some(delete) = open.find(|delete| delete.asked != self.this() && is_gone(delete.asked)) {
+            for delete in data.pending_deletes.iter().filter(|delete| !delete.is_answered) {
+                let end = match delete.asked == self.this() {
+                    true if data.nodes.len() > 1 && self.came_too_late(delete).await => {
+                        Command::FinishDelete { id: delete.id }
+                    }
+                    false if is_gone(delete.asked) => Command::NoteDelete { id: delete.id, done: Vec::new() },
+                    _ => continue,
+                };
                 // Without a leader it is tried again.
-                let _ = self.cores.propose(Command::NoteDelete { id: delete.id, done: Vec::new() }).await;
+                let _ = self.cores.propose(end).await;
+                break;
             }
         }
+    }
+
+    /// Whether a delete of this run is still open, though no core waits for it any more.
+    async fn came_too_late(&self, delete: &PendingDelete) -> bool {
+        let clock = delete.version.0;
+        clock > self.cores.started()
+            && watch::word(&self.cores).await.is_some_and(|word| word.settled > clock)
+            && self.cores.view().current().pending_deletes.contains(delete)
     }
 
     fn this(&self) -> NodeId {

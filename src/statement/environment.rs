@@ -79,7 +79,18 @@ impl Environment for NodeEnvironment {
     async fn nodes_now(&self) -> NodesNow {
         let (lag, now_ns) = (self.cores.lag(), self.cores.runtime().monotonic_ns());
         let silent = lag.silent.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
-        NodesNow { leader: self.cores.leader().await, behind: lag.behind.clone(), silent: silent.collect() }
+        let clock = self.cores.version().0;
+        let lacking = lag
+            .lacking
+            .iter()
+            .map(|(node, since)| (*node, clock.saturating_sub(lag.mark.max(*since))))
+            .collect();
+        NodesNow {
+            lacking,
+            leader: self.cores.leader().await,
+            behind: lag.behind.clone(),
+            silent: silent.collect(),
+        }
     }
 
     async fn running_queries(&self) -> Result<Running> {

@@ -205,6 +205,9 @@ pub async fn execute(
         Statement::ShowSubscriptions => show::meta::subscriptions(&meta, sink).await,
         Statement::ShowShards => show::meta::shards(&meta, sink).await,
         Statement::ShowShardGroups => show::meta::shard_groups(&meta, sink).await,
+        Statement::ShowReplication => {
+            show::meta::replication(&meta, &environment.nodes_now().await, sink).await
+        }
         Statement::ShowServers => show::meta::servers(&meta, &environment.nodes_now().await, sink).await,
 
         Statement::ShowQueries => {

@@ -47,6 +47,7 @@ pub fn required(statement: &Statement) -> Vec<Requirement> {
         | ShowShards
         | ShowShardGroups
         | ShowServers
+        | ShowReplication
         | ShowStats { .. }
         | ShowDiagnostics { .. }
         | KillQuery { .. } => vec![Requirement::Admin],

@@ -102,7 +102,12 @@ impl Environment for Server {
     }
 
     async fn nodes_now(&self) -> NodesNow {
-        NodesNow { leader: Some(NodeId(1)), behind: vec![NodeId(1)], silent: Vec::new() }
+        NodesNow {
+            leader: Some(NodeId(1)),
+            behind: vec![NodeId(1)],
+            lacking: vec![(NodeId(1), 61_500_000_000)],
+            silent: Vec::new(),
+        }
     }
 
     async fn running_queries(&self) -> Result<Running> {
@@ -199,6 +204,7 @@ fn dropping_a_database_removes_its_shards() {
             "SHOW SERVERS",
             "data_nodes: 1 h:8086 h:8088 data catching up ; meta_nodes: 1 h:8086 h:8088 leader catching up ",
         ),
+        ("SHOW REPLICATION", "replication: 1 db0 autogen 1969-12-29T00:00:00Z 1 0 1m1s 1 (catching up)"),
         ("DROP SHARD 99", ""),
         ("DROP DATABASE db0", ""),
     ]);

@@ -1,7 +1,7 @@
 //! From a batch to all owners of its shard, and when the client is answered.
 //!
 //! 1. What this node alone has goes to its cores, as on a single node.
-//! 2. Rows of wrong types are left out ([`types`](super::types)).
+//! 2. Rows of wrong types are left out ([`types`](super::types)), and so are hopeless [`repeats`].
 //! 3. They get their version: from now on it is known what is on its way to whom, and what nodes lack (`cores/under_way.rs`).
 //! 4. Every owner gets its batches at once, each in a task of its own, so that nobody's delay is another's.
 //! 5. The client is answered when each batch is with as many owners as asked, or as soon as one of them can't be any more.
@@ -10,6 +10,10 @@
 //!    took a batch keep it, and the others get it.
 //!
 //! Owners that only join or leave get every write and count for no level.
+
+mod registrars;
+mod repeats;
+mod round;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -21,31 +25,27 @@ use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
-use tidemark_engine::wait::Signal;
 use tidemark_engine::wal::Entry;
 use tidemark_net::pool::Pool;
 
-use super::types::{self, Registrar};
+use super::types;
 use super::{Backend, Consistency, LocalCores, Routed, WriteError};
+use crate::cluster::hints::gaps::Gap;
 use crate::cluster::hints::{Hints, PROCESSOR};
-use crate::cluster::writes::{Taken, fields_from, put_batch, put_fields, taken_from};
+use crate::cluster::writes::{Taken, put_batch, taken_from};
 use crate::cluster::{Call, NodeState, Nodes};
 use crate::cores::{Cores, CounterValues, GapClocks, TaggedStats, UnderWay};
 use crate::meta::{Data, MetaError};
 use crate::runtime::{Priority, Runtime};
+use registrars::Registrars;
+use repeats::Repeats;
+use round::Round;
 
 /// Bytes that may wait for one node; what is more becomes a hint at once. As much as between two cores.
 const NODE_BYTES_MAX: u64 = 32 << 20;
 
 /// A node that is silent for longer gets no shards of new groups: longer than a restart takes.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-
-/// Another node decides the types of new fields when the one that does is silent for longer, and at once when it has ended.
-const REGISTRAR_SILENCE_MAX: Duration = Duration::from_secs(3);
-
-/// Who decides types is asked again when it has not answered for so long, and when it could not so soon.
-const DECISION_MAX: Duration = Duration::from_secs(2);
-const DECISION_PAUSE: Duration = Duration::from_millis(20);
 
 /// How long this node's catalogue may be behind that of an owner, and between two looks at it.
 const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -89,6 +89,7 @@ pub trait Local: Backend + Clone + 'static {
 pub struct Replicas<L> {
     local: L,
     others: Rc<OnceCell<Others>>,
+    repeats: Rc<Repeats>,
 }
 
 /// What there is beside this node.
@@ -117,7 +118,7 @@ impl Replicas<LocalCores> {
 
 impl<L: Local> Replicas<L> {
     pub fn alone(local: L) -> Self {
-        Self { local, others: Rc::default() }
+        Self { local, others: Rc::default(), repeats: Rc::default() }
     }
 
     /// From now on other nodes have a part in writes. Once.
@@ -207,6 +208,9 @@ impl<L: Local> Replicas<L> {
         let registrars = Registrars { replicas: self, others, end_ns };
         for (at, mut routed) in batches.into_iter().enumerate() {
             let checked = types::check(&mut routed, &types, &registrars).await;
+            let checked = checked.and_then(|outcome| {
+                self.repeats.check(&mut routed, consistency, &*others.nodes).map(|()| outcome)
+            });
             if checked.is_ok() && routed.write.batch.row_count() > 0 {
                 sent.push(routed);
                 positions.push(at);
@@ -214,8 +218,12 @@ impl<L: Local> Replicas<L> {
             results.push(checked);
         }
         let _ = others.runtime.timeout(others.write_timeout, others.hints.room()).await;
-        let version = self.local.version();
-        sent.iter_mut().for_each(|routed| routed.write.batch.set_version(version));
+        let (version, catalogue) = (self.local.version(), self.local.catalogue());
+        for routed in &mut sent {
+            // A body may have taken long to come, and its shards have new owners meanwhile.
+            routed.follow(&catalogue);
+            routed.write.batch.set_version(version);
+        }
         let round = Rc::new(Round::new(sent, consistency));
         for (node, batches) in round.by_node() {
             let (replicas, round) = (self.clone(), Rc::clone(&round));
@@ -255,9 +263,6 @@ impl<L: Local> Replicas<L> {
             refused.iter().for_each(|(at, error)| round.refused(*at, node, error.clone()));
         }
         let hinted = keep(others, round, node, &kept).await;
-        if let Err(error) = &hinted {
-            tracing::warn!(%node, %error, "a write that a node did not take could not be kept for it");
-        }
         if is_enough {
             for (at, error) in refused {
                 match hinted.is_ok() && kept.contains(&at) {
@@ -265,6 +270,17 @@ impl<L: Local> Replicas<L> {
                     false => round.refused(at, node, error),
                 }
             }
+        }
+        if hinted.is_err() {
+            let gaps =
+                kept.iter().map(|at| &round.batches[*at]).filter(|routed| routed.shard().owners.len() > 1);
+            let gaps = gaps.map(|Routed { write: ShardWrite { shard, group, batch }, .. }| Gap {
+                shard: *shard,
+                group: *group,
+                since: batch.version().0,
+                until: batch.version().0,
+            });
+            others.hints.note_unkept(node, gaps.collect()).await;
         }
     }
 
@@ -418,166 +434,6 @@ async fn keep(
     };
     let entries: Vec<_> = batches.iter().map(entry).collect();
     others.hints.keep(node, &entries).await
-}
-
-/// Batches on their way, and how many owners have each.
-struct Round {
-    batches: Vec<Routed>,
-    consistency: Consistency,
-    progress: RefCell<Vec<Progress>>,
-    /// Raised with every answer.
-    changed: Signal,
-}
-
-/// Of one batch; owners that count for no level are left out.
-struct Progress {
-    wanted: usize,
-    taken: usize,
-    open: usize,
-    /// Why the first one that refused it did.
-    refusal: Option<WriteError>,
-}
-
-impl Progress {
-    fn is_met(&self) -> bool {
-        self.taken >= self.wanted
-    }
-
-    fn is_lost(&self) -> bool {
-        self.taken + self.open < self.wanted
-    }
-
-    fn error(&self) -> WriteError {
-        match &self.refusal {
-            // Some have it, or will have.
-            _ if self.taken + self.open > 0 => WriteError::Unreached("partial write".to_owned()),
-            Some(WriteError::Unreached(reason)) => WriteError::Unreached(format!("write failed: {reason}")),
-            // This node's own words, as of a single one.
-            Some(refusal) => refusal.clone(),
-            None => WriteError::Unreached("write failed".to_owned()),
-        }
-    }
-}
-
-impl Round {
-    fn new(batches: Vec<Routed>, consistency: Consistency) -> Self {
-        let progress = batches.iter().map(|routed| {
-            let open = routed.shard().serving().count();
-            Progress { wanted: consistency.required(open), taken: 0, open, refusal: None }
-        });
-        let progress = RefCell::new(progress.collect());
-        Self { batches, consistency, progress, changed: Signal::new() }
-    }
-
-    /// Positions of the batches of every owner.
-    fn by_node(&self) -> BTreeMap<NodeId, Vec<usize>> {
-        let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (at, routed) in self.batches.iter().enumerate() {
-            for owner in &routed.shard().owners {
-                by_node.entry(owner.node).or_default().push(at);
-            }
-        }
-        by_node
-    }
-
-    fn taken(&self, at: usize, node: NodeId) {
-        self.note(at, node, |progress| progress.taken += 1);
-    }
-
-    fn refused(&self, at: usize, node: NodeId, error: WriteError) {
-        self.note(at, node, |progress| {
-            progress.refusal.get_or_insert(error);
-        });
-    }
-
-    fn note(&self, at: usize, node: NodeId, answer: impl FnOnce(&mut Progress)) {
-        if self.batches[at].shard().serving().any(|serving| serving == node) {
-            let mut progress = self.progress.borrow_mut();
-            progress[at].open -= 1;
-            answer(&mut progress[at]);
-        }
-        self.changed.raise();
-    }
-
-    fn is_decided(&self) -> bool {
-        let progress = self.progress.borrow();
-        progress.iter().all(Progress::is_met) || progress.iter().any(Progress::is_lost)
-    }
-
-    /// Of each batch that too few owners have. One that nobody can have any more speaks for those still under way.
-    fn errors(&self) -> Vec<Option<WriteError>> {
-        let progress = self.progress.borrow();
-        let lost = progress.iter().find(|progress| progress.is_lost()).map(Progress::error);
-        let error = |progress: &Progress| match progress {
-            met if met.is_met() => None,
-            lost if lost.is_lost() => Some(lost.error()),
-            _ => Some(lost.clone().unwrap_or(WriteError::Timeout)),
-        };
-        progress.iter().map(error).collect()
-    }
-}
-
-/// Whoever decides the types of a group's fields, wherever it is.
-struct Registrars<'a, L> {
-    replicas: &'a Replicas<L>,
-    others: &'a Others,
-    /// Until when the write waits for somebody who can.
-    end_ns: u64,
-}
-
-impl<L: Local> Registrar for Registrars<'_, L> {
-    async fn decide(
-        &self,
-        routed: &Routed,
-        asked: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let runtime = &self.others.runtime;
-        loop {
-            match self.ask(routed, asked.clone()).await {
-                Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.end_ns => {
-                    runtime.sleep(DECISION_PAUSE).await;
-                }
-                decided => return decided,
-            }
-        }
-    }
-}
-
-impl<L: Local> Registrars<'_, L> {
-    async fn ask(
-        &self,
-        routed: &Routed,
-        asked: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let Self { replicas, others, .. } = self;
-        let group = routed.group.id;
-        let newest =
-            || replicas.catalogue().live_group(group).map_or(routed.group.registrar, |group| group.registrar);
-        let mut registrar = newest();
-        let this = others.nodes.this();
-        let is_gone =
-            |node| others.nodes.has_ended(node) || others.nodes.silence(node) >= REGISTRAR_SILENCE_MAX;
-        if registrar != this && is_gone(registrar) {
-            // Whoever needs an answer sees to it that somebody can give one.
-            replicas.local.move_registrar(group, replicas.others_that(others, is_gone)).await?;
-            registrar = newest();
-        }
-        if registrar == this {
-            let decided = replicas.local.register_fields(&*others.nodes, group, asked).await;
-            let why_not =
-                |reason| WriteError::Busy(format!("this node decides the types of new fields: {reason}"));
-            return decided.map_err(why_not);
-        }
-        let away = |reason: String| {
-            WriteError::Busy(format!("node {registrar} decides the types of new fields: {reason}"))
-        };
-        if others.nodes.state(registrar) == NodeState::Silent {
-            return Err(away("it does not answer".to_owned()));
-        }
-        let body = put_fields(group, asked);
-        let answer = others.nodes.call(registrar, Call::RegisterFields, body, DECISION_MAX).await;
-        fields_from(&answer.map_err(|error| away(error.to_string()))?).map_err(away)
-    }
 }
 
 impl<L: Local> Backend for Replicas<L> {

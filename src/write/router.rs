@@ -15,7 +15,7 @@ use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
 
 use crate::line_protocol::{Flow, PASSING, Point, Refusal, Sink};
 use crate::meta::data::shard_position;
-use crate::meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use crate::meta::{Data, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 /// Batches a router holds before the caller should send them: a body may touch any number of groups.
 const BATCHES_MAX: usize = 1_024;
@@ -101,6 +101,15 @@ pub struct Routed {
 impl Routed {
     pub fn shard(&self) -> &ShardInfo {
         &self.group.shards[self.position]
+    }
+
+    /// From now on it goes to the owners that this catalogue names.
+    pub fn follow(&mut self, catalogue: &Data) {
+        if let Some(group) = catalogue.live_group(self.group.id)
+            && let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard)
+        {
+            (self.group, self.position) = (Arc::clone(group), position);
+        }
     }
 
     /// Once more, for another owner.

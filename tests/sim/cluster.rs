@@ -1,15 +1,18 @@
-//! Whole clusters in one thread, from a seed: clients write and delete through any node while nodes are killed and roads between
-//! them closed. Meanwhile others ask, and must see whatever was acknowledged some seconds ago, or a warning. Then all is well again, and
+//! Whole clusters in one thread, from a seed: clients write and delete through any node while something goes wrong ([`faults`]).
+//! Meanwhile others ask, and must see whatever was acknowledged some seconds ago, or a warning. Then all is well again, and
 //! soon every node must show everything.
+
+mod faults;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_lite::future::{or, yield_now};
+use futures_lite::future::or;
 use tidemark::meta::apply::owners::wants_owners;
 use tidemark::meta::{Command, NodeInfo, ShardMove};
 use tidemark::runtime::Priority;
@@ -22,12 +25,15 @@ use crate::node::{Around, Node, Place};
 use crate::oracle::random::number;
 use crate::oracle::{Book, Content, Random, Shape, Stored};
 use crate::peers::shown;
+use faults::Fault;
 
 pub const NODES: usize = 3;
 const CLIENTS: u64 = 3;
 /// Changes of a client in one round.
 const CHANGES_MAX: u64 = 12;
 const ROUNDS_MAX: u64 = 4;
+/// Between two loads while something is wrong.
+const PAUSE_MAX_MS: u64 = 20_000;
 
 pub const STACK_BYTES: usize = 64 << 20;
 
@@ -51,6 +57,8 @@ const SHAPE: Shape =
 /// Less than nodes may be away.
 const HINTS_AGE: Duration = Duration::from_secs(2);
 
+const LEVELS: [Consistency; 4] = [Consistency::Any, Consistency::One, Consistency::Quorum, Consistency::All];
+
 const GONE: &str = "the node is gone";
 
 /// What happened in all runs.
@@ -69,7 +77,7 @@ struct Tally {
     /// Cores that knew of writes which nobody kept any more for a node that lacked them.
     gaps: u64,
     kills: u64,
-    cuts: u64,
+    faults: Vec<Fault>,
     recovery_ms_max: u64,
 }
 
@@ -77,6 +85,7 @@ struct Tally {
 struct Seat {
     address: SocketAddr,
     disk: SimDisk,
+    clock_ahead_ns: i64,
     /// With what ends when it is killed.
     running: Option<(Running, flume::Sender<()>)>,
 }
@@ -99,6 +108,8 @@ pub struct World {
     /// A node that somebody waits for a client to ask.
     awaited: RefCell<Option<(usize, flume::Sender<()>)>>,
     tally: RefCell<Tally>,
+    /// The node that the fault of this round strikes.
+    troubled: Cell<usize>,
     is_founded: Cell<bool>,
     /// In some runs nodes are away for longer than writes are kept for them.
     hints_age: Option<Duration>,
@@ -120,6 +131,7 @@ impl World {
         let seat = |at| Seat {
             address: SocketAddr::new(host(at), 8088),
             disk: SimDisk::new(seed * 10 + at as u64),
+            clock_ahead_ns: 0,
             running: None,
         };
         let faults = Faults { delay_percent: 5, piece_bytes_max: 64 << 10, cut_after_bytes: None };
@@ -131,6 +143,7 @@ impl World {
             history: RefCell::default(),
             awaited: RefCell::default(),
             tally: RefCell::default(),
+            troubled: Cell::default(),
             is_founded: Cell::default(),
             hints_age: seed.is_multiple_of(2).then_some(HINTS_AGE),
             is_told: is_one(),
@@ -153,6 +166,7 @@ impl World {
         let others = (0..NODES).filter(|other| *other != at && !is_first);
         let join: Vec<String> = others.map(|other| SocketAddr::new(host(other), 8088).to_string()).collect();
         let machine = self.simulation.machine();
+        machine.set_clock_ahead(self.seats.borrow()[at].clock_ahead_ns);
         let place =
             Place { network: self.network.clone(), address, join: join.join(","), hints_age: self.hints_age };
         let node = Node::start_among(&machine.runtime(), &disk, cores, Around::Cluster(place)).await;
@@ -197,14 +211,15 @@ impl World {
         Err(format!("{text} does not succeed"))
     }
 
-    /// Until every shard has all its copies again.
+    /// Until every shard has all its copies again, and no node lacks anything.
     pub async fn copied(&self) -> Result<(), String> {
         let lacking = || {
             let data = self.running(0).expect("it runs").node.cores().view().current();
             data.live_shards().any(|(_, shard)| shard.moves()) || wants_owners(&data, &[])
         };
         for _ in 0..COPIED_MAX.as_secs() {
-            if !lacking() && self.gaps().await == 0 {
+            let is_behind = |at| !self.running(at).expect("it runs").node.cores().lag().behind.is_empty();
+            if !lacking() && self.gaps().await == 0 && !(0..NODES).any(is_behind) {
                 return Ok(());
             }
             self.simulation.runtime().sleep(Duration::from_secs(1)).await;
@@ -261,6 +276,8 @@ impl World {
             let _ = running.alive.recv_async().await;
             Err(GONE.to_owned())
         };
+        let asked = pin!(asked);
+        let asked = running.machine.hosting(asked);
         let answer = self.simulation.runtime().timeout(PATIENCE, or(gone, asked)).await;
         answer.unwrap_or_else(|| Err("no answer".to_owned()))
     }
@@ -284,10 +301,14 @@ impl World {
                 self.awaited.take();
             }
             let core = random.below(running.node.count() as u64) as usize;
+            // Below quorum a node that is cut off may be the only one to have it, or to know of it.
+            let mut is_known = true;
             let result = match change.content {
                 Content::Version(version) => {
-                    let level =
-                        [Consistency::One, Consistency::Quorum, Consistency::All][random.below(3) as usize];
+                    // What is only a hint is lost when hints are given up.
+                    let levels = &LEVELS[usize::from(self.hints_age.is_some())..];
+                    let level = levels[random.below(levels.len() as u64) as usize];
+                    is_known = level.required(NODES) > 1 || *at != self.troubled.get();
                     let lines = SHAPE.lines(writer, change.number, version);
                     let written = async {
                         running.node.write_at(level, core, &lines).await.map_err(|error| error.to_string())
@@ -299,7 +320,7 @@ impl World {
                     self.ask(running, async { running.node.query(core, &text).await.map(|_| ()) }).await
                 }
             };
-            self.tell(|| format!("{change:?}: {result:?}"));
+            self.tell(|| format!("{change:?} through node {}: {result:?}", at + 1));
             if random.below(4) == 0 {
                 self.write_new_field(running, core, &mut random).await;
             }
@@ -309,7 +330,7 @@ impl World {
                     if let Some(last) =
                         self.history.borrow_mut().get_mut(&key).and_then(|done| done.last_mut())
                     {
-                        last.acknowledged_ns = Some(self.simulation.now_ns());
+                        last.acknowledged_ns = is_known.then(|| self.simulation.now_ns());
                     }
                     self.tally.borrow_mut().acknowledged += 1;
                 }
@@ -392,52 +413,6 @@ impl World {
         Rc::clone(self).read(left, Random::new(random.next())).await
     }
 
-    /// Kills a node when it has begun to serve a client, some steps later; or after a while, if none asks it.
-    async fn kill_in_the_midst(&self, at: usize, is_power: bool, steps: u64) {
-        let (sender, begun) = flume::bounded(1);
-        *self.awaited.borrow_mut() = Some((at, sender));
-        let _ = self.simulation.runtime().timeout(Duration::from_secs(1), begun.recv_async()).await;
-        for _ in 0..steps {
-            yield_now().await;
-        }
-        self.kill(at, is_power);
-    }
-
-    /// Something goes wrong, and is mended after a while.
-    async fn trouble(self: Rc<Self>, mut random: Random) -> Result<(), String> {
-        let runtime = self.simulation.runtime();
-        runtime.sleep(Duration::from_millis(random.below(1500))).await;
-        let (one, two) = (random.below(NODES as u64) as usize, random.below(NODES as u64 - 1) as usize);
-        let two = if two >= one { two + 1 } else { two };
-        let length = Duration::from_millis(random.below(6000));
-        match random.below(6) {
-            0 => {}
-            1..=3 => {
-                self.kill_in_the_midst(one, random.below(2) == 0, random.below(16)).await;
-                runtime.sleep(length).await;
-                self.start(one, 1 + random.below(2) as usize).await?;
-            }
-            4 => {
-                // All at once.
-                (0..NODES).for_each(|at| self.kill(at, true));
-                let starts = (0..NODES).map(|at| (at, 1 + random.below(2) as usize));
-                let starts = starts.map(|(at, cores)| self.start(at, cores)).collect();
-                tidemark_engine::together::together(starts).await.into_iter().collect::<Result<(), _>>()?;
-            }
-            _ => {
-                let is_one_way = random.below(2) == 0;
-                self.tell(|| format!("no way from {} to {}, one way: {is_one_way}", one + 1, two + 1));
-                self.network.open_road(host(one), host(two), false);
-                self.network.open_road(host(two), host(one), is_one_way);
-                self.tally.borrow_mut().cuts += 1;
-                runtime.sleep(length).await;
-                self.network.open_road(host(one), host(two), true);
-                self.network.open_road(host(two), host(one), true);
-            }
-        }
-        Ok(())
-    }
-
     /// Everything, as each node shows it.
     async fn look(&self) -> Result<(), String> {
         let (mut first, mut first_fields): (Option<Stored>, _) = (None, None);
@@ -453,6 +428,7 @@ impl World {
                     .iter()
                     .find(|(key, row)| stored.get(*key) != Some(*row))
                     .or_else(|| stored.iter().find(|(key, _)| !first.contains_key(*key)));
+                let differs = differs.map(|(key, _)| (key, first.get(key), stored.get(key)));
                 return Err(format!("nodes 1 and {} differ: {differs:?}", at + 1));
             }
             first.get_or_insert(stored);
@@ -514,18 +490,33 @@ async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
         world.simulation.runtime().spawn(Priority::Ingest, async move {
             let _ = done.send(troubled.trouble(random_trouble).await);
         });
-        world.load(&mut random).await?;
-        trouble.recv_async().await.map_err(|_| "a panic")??;
+        loop {
+            world.load(&mut random).await?;
+            let pause = Duration::from_millis(random.below(PAUSE_MAX_MS));
+            if let Some(mended) = world.simulation.runtime().timeout(pause, trouble.recv_async()).await {
+                break mended.map_err(|_| "a panic")??;
+            }
+        }
+        // Clients do not wait until a node has found its feet.
+        if random.below(3) == 0 {
+            world.load(&mut random).await?;
+        }
         let gaps = world.gaps().await;
         world.tally.borrow_mut().gaps += gaps;
         world.recover().await?;
     }
     world.copied().await?;
-    world.recover().await
+    world.recover().await?;
+    let catalogues: Vec<_> =
+        (0..NODES).filter_map(|at| Some(world.running(at)?.node.cores().view().current())).collect();
+    match catalogues.iter().find(|data| data.index == catalogues[0].index && **data != catalogues[0]) {
+        Some(other) => Err(format!("catalogues differ: {other:?} and {:?}", catalogues[0])),
+        None => Ok(()),
+    }
 }
 
 #[test]
-fn a_cluster_keeps_its_word_through_kills_and_cuts() {
+fn a_cluster_keeps_its_word_through_any_fault() {
     // Futures of a whole cluster are deep.
     let tested = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(try_seeds);
     if let Err(failure) = tested.expect("a thread").join() {
@@ -545,7 +536,8 @@ fn try_seeds() {
     if is_one() {
         tracing_subscriber::fmt().without_time().with_test_writer().init();
     }
-    let mut sum = BTreeMap::<&str, u64>::new();
+    let (mut sum, mut failed) = (BTreeMap::<&str, u64>::new(), Vec::new());
+    let mut faults = BTreeMap::from(Fault::ALL.map(|fault| (fault, 0)));
     for seed in first..first + count {
         let world = World::new(seed);
         let running = Rc::clone(&world);
@@ -558,9 +550,8 @@ fn try_seeds() {
             Err(_) => Some("a panic, told above".to_owned()),
         };
         if let Some(failure) = failure {
-            panic!(
-                "seed {seed}: {failure}\nreplay: TIDEMARK_CLUSTER_SEED={seed} cargo test --features sim --test sim cluster -- --nocapture"
-            );
+            println!("seed {seed}, after {:?}: {failure}", world.tally.borrow().faults);
+            failed.push(seed);
         }
         let tally = world.tally.borrow();
         for (name, count) in [
@@ -575,13 +566,21 @@ fn try_seeds() {
             ("replaced", tally.replaced),
             ("moved", tally.moved),
             ("gaps", tally.gaps),
-            ("cuts", tally.cuts),
         ] {
             *sum.entry(name).or_default() += count;
         }
+        tally.faults.iter().for_each(|fault| *faults.entry(*fault).or_default() += 1);
         let slowest = sum.entry("slowest recovery, ms").or_default();
         *slowest = (*slowest).max(tally.recovery_ms_max);
     }
-    println!("{count} seeds from {first}: {sum:?}");
-    assert!(count < 30 || sum.values().all(|count| *count > 0), "{sum:?}");
+    println!("{count} seeds from {first}: {sum:?}, {faults:?}");
+    assert!(
+        failed.is_empty(),
+        "seeds {failed:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim a_cluster -- --nocapture",
+        failed[0]
+    );
+    assert!(
+        count < 100 || sum.values().chain(faults.values()).all(|count| *count > 0),
+        "{sum:?}, {faults:?}"
+    );
 }

@@ -11,10 +11,10 @@ use tidemark_engine::store::ShardWrite;
 use crate::cluster::{NODES, STACK_BYTES, World};
 use crate::owners::row;
 
-const ROWS: i64 = 2_000;
+pub const ROWS: i64 = 2_000;
 
 /// Three nodes, and a series of long ago.
-async fn begin(world: &World, copies: usize) {
+pub async fn begin(world: &World, copies: usize) {
     for at in 0..NODES {
         world.start(at, 1).await.expect("starts");
     }
@@ -26,7 +26,7 @@ async fn begin(world: &World, copies: usize) {
 }
 
 /// Waits until every node says that a field has so many values.
-async fn all_have(world: &World, field: &str, rows: i64, time: Duration) {
+pub async fn all_have(world: &World, field: &str, rows: i64, time: Duration) {
     let runtime = world.simulation.runtime();
     let end_ns = runtime.monotonic_ns() + time.as_nanos() as u64;
     loop {
@@ -50,7 +50,7 @@ fn data_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     disk.files().into_iter().filter(|(path, _)| path.starts_with("data/") && path.ends_with(".tsm")).collect()
 }
 
-fn simulated<T: Future<Output = ()> + 'static>(test: impl FnOnce(Rc<World>) -> T + Send + 'static) {
+pub fn simulated<T: Future<Output = ()> + 'static>(test: impl FnOnce(Rc<World>) -> T + Send + 'static) {
     let run = move || {
         let world = World::new(1);
         world.simulation.clone().block_on(test(world));

@@ -10,12 +10,17 @@ mod life;
 mod node;
 #[path = "../oracle/mod.rs"]
 mod oracle;
+mod outages;
 mod owners;
 mod peers;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oracle::random::number;
+
+/// The server's own; a seventh of a simulation's time goes into the usual one.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[test]
 fn a_node_keeps_its_word_through_any_fault() {

@@ -197,6 +197,8 @@ impl Node {
         let catalogue_way = flume::unbounded();
         let place = if let Around::Cluster(place) = &around { Some(place) } else { None };
         let listener = place.map(|place| place.network.listen(place.address));
+        let secret = Some(Secret::new(b"the secret of all simulated nodes"));
+        let access = Access { secret, ..Access::default() };
         let parts = Mesh::new(count).into_ends().into_iter().zip(checkpoints).zip(receivers).enumerate();
         for (core, ((end, checkpoint), receiver)) in parts {
             let setup = CoreSetup {
@@ -232,10 +234,8 @@ impl Node {
             };
             let calls = Calls::new(&catalogue_way);
             let peers = place.map(|place| {
-                let secret = Some(Secret::new(b"the secret of all simulated nodes"));
                 let connector = Rc::new(place.network.connector(place.address.ip()));
-                let access = Access { secret, ..Access::default() };
-                let greeter = Greeter::new(runtime.clone(), connector, access);
+                let greeter = Greeter::new(runtime.clone(), connector, access.clone());
                 nodes::start(greeter, listener.clone(), REQUEST_BYTES, core == 0, Rc::clone(&calls)).0
             });
             let neighbours = peers.as_ref().zip(place).filter(|_| core == 0).map(|(peers, place)| {
@@ -354,6 +354,13 @@ impl Node {
             }
         }
         Ok((stored, answer.messages.len()))
+    }
+
+    /// Batches that were kept for other nodes since the start.
+    pub fn hints_kept(&self) -> u64 {
+        let mut counters = Default::default();
+        self.cores.iter().for_each(|core| core.writer.backend().count(&mut counters));
+        counters.hints_kept
     }
 
     /// Why the cores would not write now, core by core.

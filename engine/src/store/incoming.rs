@@ -22,6 +22,7 @@ use crate::scan::request::ShardRef;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::footer::FOOTER_BYTES;
 use crate::tsm::{BlockCache, Scrub, TsmReader};
+use crate::wal::Wal;
 
 impl<D: Disk> Store<D> {
     /// Writes a part of the file that its sender calls `name`. Offset and length are whole blocks of the disk.
@@ -103,12 +104,27 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
+    /// The id of this core's WAL, and the sequence up to which it has nothing that a shard needs.
+    pub fn replayed(&self, shard: ShardRef) -> (u64, u64) {
+        let needed_from = |wal: &Wal<D>| wal.low_water(shard.shard).unwrap_or(wal.last_sequence() + 1);
+        (self.0.options.wal_id, self.0.wal.get().map_or(0, needed_from).saturating_sub(1))
+    }
+
     /// Makes another node's files of the shard the oldest of this one, all at once; they came in under their numbers there, and were
     /// checked. Durable when it answers.
     ///
     /// Up to its mark the other node knows everything: what this one has got of that time goes, for it was no owner when rows were
     /// deleted. The same holds for what the other one remembers of later deletes. What was deleted here after that mark is deleted in the files.
-    pub async fn take_copy(&self, shard: ShardRef, copied: &Manifest, now_ns: u64) -> Result<()> {
+    ///
+    /// `replayed`: [`replayed`](Self::replayed) of every core. If the shard was on this node before, their WALs may still have its rows
+    /// and deletes of then, and the manifest that kept them from a replay is gone.
+    pub async fn take_copy(
+        &self,
+        shard: ShardRef,
+        copied: &Manifest,
+        replayed: &[(u64, u64)],
+        now_ns: u64,
+    ) -> Result<()> {
         let all =
             Predicate { measurement: None, series: None, time: TimeRange::ALL, before: Some(copied.settled) };
         let known: Vec<Predicate> =
@@ -134,8 +150,9 @@ impl<D: Disk> Store<D> {
             entries.push(FileEntry { id, ..*file });
         }
         if entries.is_empty() {
-            return Ok(());
+            self.watch(inner.disk.create_dir_all(&shard.folder).await)?;
         }
+        replayed.iter().for_each(|(wal_id, sequence)| manifest.set_replayed(*wal_id, *sequence));
         self.watch(inner.disk.sync_dir(&shard.folder).await)?;
         let mut all: Vec<u64> = entries.iter().map(|entry| entry.id).collect();
         all.sort_unstable();

@@ -47,7 +47,8 @@ impl<D: Disk> Store<D> {
         let set = self.all_in_files(&shard).await?;
         self.hold(&shard, false, Rc::clone(&set.files), now_ns);
         let mut manifest = (*set.manifest).clone();
-        self.note_settled(&mut manifest, self.mark());
+        // Rows that came while the files were written are not in them, though the mark may have passed them.
+        self.note_settled(&mut manifest, self.settled(&shard, true));
         Ok(manifest.to_bytes())
     }
 

@@ -6,6 +6,8 @@
 //!    nothing newer is replaced, and it does no harm to fetch too much, or twice. Meanwhile everybody keeps versions from there on.
 //! 4. Hints may be under way to the other owner, too. Then it is asked once more, when it says that it has them.
 //!
+//! Where this node's disk takes neither hint nor note, another node notes it.
+//!
 //! One journal per core, of one record, in `hints/gaps/<number>/`; after a start with fewer cores another core takes it over. A few dozen
 //! bytes a shard and node, however much was given up.
 //!
@@ -38,15 +40,21 @@ const TOLD_NS: u64 = 2_500_000_000;
 /// After an attempt that broke off.
 const AGAIN_NS: u64 = 1_000_000_000;
 
+/// A gap that is still growing reaches so far ahead, ns: one note does for all writes that follow meanwhile.
+const AHEAD_NS: u64 = 1_000_000_000;
+
 /// Of a source that has nothing more to give.
 const ALL: u64 = u64::MAX;
+
+/// The end of a new owner's gap while some node has not heard of it, and may go on writing without it.
+pub const OPEN: u64 = u64::MAX;
 
 /// Writes of a shard that a node lacks and nobody keeps for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
     pub shard: ShardId,
     pub group: ShardGroupId,
-    /// The least clock of their versions, and the greatest.
+    /// The least clock of their versions, and the greatest, or [`OPEN`].
     pub since: u64,
     pub until: u64,
 }
@@ -126,6 +134,9 @@ pub struct Gaps<D: Disk> {
     told: RefCell<Vec<(NodeId, u64, u64)>>,
     /// When owners are asked again that did not answer, ns.
     again: RefCell<BTreeMap<(ShardId, NodeId), u64>>,
+    /// The last durable gaps of writes that could not be kept.
+    unkept: RefCell<BTreeMap<(NodeId, ShardId), Gap>>,
+    noting_unkept: Gate,
     changed: Signal,
     is_closed: Cell<bool>,
 }
@@ -161,6 +172,8 @@ impl<D: Disk> Gaps<D> {
             noted: RefCell::new(noted),
             told: RefCell::default(),
             again: RefCell::default(),
+            unkept: RefCell::default(),
+            noting_unkept: Gate::new(),
             changed: Signal::new(),
             is_closed: Cell::default(),
         };
@@ -175,6 +188,8 @@ impl<D: Disk> Gaps<D> {
 
     /// Makes durable what is noted now.
     async fn save(&self) -> Result<()> {
+        // It is seen to also if the disk takes nothing.
+        self.changed.raise();
         let _inside = self.saving.enter().await;
         let journal = match self.journal.get() {
             Some(journal) => journal,
@@ -184,9 +199,7 @@ impl<D: Disk> Gaps<D> {
             }
         };
         let bytes = coded::bytes_of(&*self.noted.borrow());
-        journal.rewrite(&[&bytes]).await?;
-        self.changed.raise();
-        Ok(())
+        journal.rewrite(&[&bytes]).await
     }
 
     /// A node lacks these writes, from now on for nobody to send. Durable when it answers.
@@ -265,6 +278,51 @@ impl<D: Disk> HintQueues<D> {
         self.0.around.nodes.state(node) == NodeState::Silent
     }
 
+    /// Notes what a node lacks on this disk, or else on that of any other node.
+    pub(super) async fn note_anywhere(&self, node: NodeId, mut gaps: Vec<Gap>) {
+        let inner = &*self.0;
+        let _inside = inner.gaps.noting_unkept.enter().await;
+        gaps.retain(|gap| {
+            inner.gaps.unkept.borrow().get(&(node, gap.shard)).is_none_or(|known| known.and(*gap) != *known)
+        });
+        if gaps.is_empty() {
+            return;
+        }
+        let clock = (inner.around.clock)();
+        gaps.iter_mut().for_each(|gap| gap.until = clock.saturating_add(AHEAD_NS));
+        let mut is_durable = inner.gaps.note(node, &gaps).await.is_ok();
+        for other in inner.around.view.current().nodes.iter().map(|other| other.id) {
+            is_durable =
+                is_durable || other != inner.around.nodes.this() && self.tell(other, node, &gaps).await;
+        }
+        tracing::warn!(%node, is_durable, "writes are not kept for a node: it gets them from other owners");
+        let mut unkept = inner.gaps.unkept.borrow_mut();
+        unkept.retain(|_, gap| gap.until >= clock);
+        if is_durable {
+            unkept.extend(gaps.into_iter().map(|gap| ((node, gap.shard), gap)));
+        }
+    }
+
+    /// Nobody knows what stood in damaged hints: their node asks for all that it may lack.
+    pub(super) async fn note_damaged(&self, node: NodeId) {
+        let (data, until) = (self.0.around.view.current(), (self.0.around.clock)());
+        let oldest = self.0.queues.borrow().values().filter_map(|queue| queue.oldest()).fold(until, u64::min);
+        let since = oldest.saturating_sub(self.0.limits.age_max.as_nanos() as u64);
+        let shared = data.shards_of(node).filter(|(_, shard, _)| shard.owners.len() > 1);
+        let gaps = shared.map(|(group, shard, _)| Gap { shard: shard.id, group: group.id, since, until });
+        self.note_anywhere(node, gaps.collect()).await;
+    }
+
+    /// Whether another node has noted what `lacking` lacks.
+    async fn tell(&self, node: NodeId, lacking: NodeId, gaps: &[Gap]) -> bool {
+        if self.is_away(node) {
+            return false;
+        }
+        let body = coded::bytes_of(&(lacking, gaps.to_vec()));
+        let call = self.0.around.nodes.call(node, Call::Gaps, body, self.0.limits.write_timeout);
+        call.await.is_ok_and(|answer| answer == [0])
+    }
+
     /// Sees to it that nodes get what they lack, as long as the core runs.
     pub(super) async fn fill_gaps(self) {
         let gaps = &self.0.gaps;
@@ -302,17 +360,13 @@ impl<D: Disk> HintQueues<D> {
                 }
                 self.forget(node, &others).await?;
             }
-            if its.is_empty() || node != this && self.is_away(node) {
+            let knows = match node == this {
+                _ if its.is_empty() => false,
+                true => inner.gaps.note_own(&its).await.is_ok(),
+                false => self.tell(node, node, &its).await,
+            };
+            if !knows {
                 continue;
-            }
-            if node == this {
-                inner.gaps.note_own(&its).await?;
-            } else {
-                let body = coded::bytes_of(&its);
-                let call = inner.around.nodes.call(node, Call::Gaps, body, inner.limits.write_timeout);
-                if call.await.ok().as_deref() != Some(&[0]) {
-                    continue;
-                }
             }
             let until_ns = inner.around.runtime.monotonic_ns() + TOLD_NS;
             inner.gaps.told.borrow_mut().extend(its.iter().map(|gap| (node, gap.since, until_ns)));
@@ -347,6 +401,13 @@ impl<D: Disk> HintQueues<D> {
                 gaps.noted.borrow_mut().own.retain(|_, known| *known != own);
                 gaps.again.borrow_mut().retain(|(shard, _), _| *shard != own.gap.shard);
                 gaps.save().await?;
+                continue;
+            }
+            if own.gap.until == OPEN
+                && shard.is_some_and(|shard| shard.epoch <= (inner.around.common_index)())
+            {
+                let until = (inner.around.clock)().saturating_add(AHEAD_NS);
+                gaps.noted.borrow_mut().own.entry(own.gap.shard).and_modify(|known| known.gap.until = until);
                 continue;
             }
             for node in others {
@@ -386,9 +447,10 @@ impl<D: Disk> HintQueues<D> {
                 gaps.save().await
             }
             Err(reason) => {
-                let shard = gap.shard;
-                tracing::warn!(%shard, %node, reason, "what this node lacks is not here yet; it is asked for again");
-                gaps.again.borrow_mut().insert(asking, runtime.monotonic_ns() + AGAIN_NS);
+                if gaps.again.borrow_mut().insert(asking, runtime.monotonic_ns() + AGAIN_NS).is_none() {
+                    let shard = gap.shard;
+                    tracing::warn!(%shard, %node, reason, "what this node lacks is not here yet; it is asked for again");
+                }
                 Ok(())
             }
         }

@@ -13,14 +13,22 @@ use tidemark_engine::wal::{Entry, entries_of};
 use tidemark_engine::{Error, Result};
 
 use super::gaps::Gap;
+use crate::cluster::watch::SETTLED_NS;
 
 /// Of all queues.
 pub const FOLDER: &str = "hints";
+
+/// Hints leave the last of a disk to the node's own writes, and to what makes room.
+const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
 
 pub struct Queue<D: Disk> {
     pub node: NodeId,
     pub number: u64,
     pub folder: String,
+    /// No damage was found when it was opened.
+    pub was_whole: bool,
+    /// The records of a former run's last moments, and the clock at which these began.
+    pub last_moments: Option<((u64, u64), u64)>,
     disk: D,
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
@@ -105,6 +113,11 @@ pub fn add(to: &Cell<u64>, amount: u64) {
     to.set(to.get() + amount);
 }
 
+/// What a node lacks without these writes.
+pub fn gaps_of(entries: &[Entry<'_>]) -> Vec<Gap> {
+    Kept::of(entries).gaps.into_values().collect()
+}
+
 /// Points of an entry, and the clock of its version.
 fn outline_of(entry: &Entry<'_>) -> (u64, u64) {
     match entry {
@@ -129,7 +142,7 @@ impl<D: Disk> Queue<D> {
     /// Reads what is left of it from the former start.
     pub async fn open(disk: D, node: NodeId, number: u64) -> Result<Self> {
         let folder = format!("{FOLDER}/{node}/{number}");
-        let mut replay = Replay::open(disk.clone(), &folder, JournalOptions::growing()).await?;
+        let mut replay = Replay::open(disk.clone(), &folder, OPTIONS).await?;
         let mut segments: VecDeque<Segment> = VecDeque::new();
         while let Some(record) = replay.next().await? {
             let entries = entries_of(record.body).unwrap_or_default();
@@ -140,10 +153,15 @@ impl<D: Disk> Queue<D> {
             tracing::error!(file = damage.file, offset = damage.offset, what = damage.what, "hints damaged");
         }
         let next = segments.front().map_or(journal.next_sequence(), |oldest| oldest.first);
+        let newest = segments.iter().map(|segment| segment.writes.newest()).max();
+        let since = newest.unwrap_or(0).saturating_sub(SETTLED_NS);
+        let late = segments.iter().find(|segment| segment.writes.newest() >= since);
         Ok(Self {
+            last_moments: late.map(|segment| ((segment.first, journal.next_sequence() - 1), since)),
             node,
             number,
             folder,
+            was_whole: report.damages.is_empty(),
             disk,
             journal,
             segments: RefCell::new(segments),
@@ -200,7 +218,7 @@ impl<D: Disk> Queue<D> {
 
     /// Reads from the first of some records on, beside what is appended meanwhile.
     pub async fn read(&self, (first, last): (u64, u64)) -> Result<Replay<D>> {
-        let mut replay = Replay::open(self.disk.clone(), &self.folder, JournalOptions::growing()).await?;
+        let mut replay = Replay::open(self.disk.clone(), &self.folder, OPTIONS).await?;
         replay.keep_only(first..=last);
         Ok(replay)
     }

@@ -46,6 +46,8 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let (limits, runtime) = (queues.0.limits, queues.0.around.runtime.clone());
     let mut wait = limits.retry;
     let mut purge_ns = 0;
+    // What is sent is removed, and others may need it first.
+    queues.0.read.until(|| queues.0.unread.get() == 0).await;
     loop {
         queue.filled.until(|| queue.unsent().is_some() || queue.is_closed() || queues.is_done(&queue)).await;
         if queue.is_closed() {
@@ -68,9 +70,17 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         let sent = queues.send(&queue).await;
         queues.0.sending.set(queues.0.sending.get() - 1);
         match sent {
-            Ok(true) => wait = limits.retry,
-            Ok(false) => {
-                runtime.sleep(wait).await;
+            Ok(Sent::Taken) => wait = limits.retry,
+            // A node that starts says nothing until it has read its WAL, and then it is to get everything at once.
+            Ok(Sent::Unanswered) => runtime.sleep(limits.retry).await,
+            Ok(Sent::Refused) => {
+                // Whoever restarts it has mended what was wrong.
+                let is_gone = async {
+                    while !queues.is_silent(queue.node) {
+                        runtime.sleep(LOOKS).await;
+                    }
+                };
+                runtime.timeout(wait, is_gone).await;
                 wait = (2 * wait).min(limits.retry_max);
             }
             Err(error) => {
@@ -103,9 +113,9 @@ impl<D: Disk> HintQueues<D> {
         }
     }
 
-    /// Sends what is in the queue now. `false`: the node takes nothing.
-    async fn send(&self, queue: &Queue<D>) -> Result<bool> {
-        let Some((first, last)) = queue.unsent() else { return Ok(true) };
+    /// Sends what is in the queue now. Tells what became of the last call.
+    async fn send(&self, queue: &Queue<D>) -> Result<Sent> {
+        let Some((first, last)) = queue.unsent() else { return Ok(Sent::Taken) };
         let mut records = queue.read((first, last)).await?;
         let (mut hints, mut bytes, mut refused) = (Vec::new(), 0, 0);
         loop {
@@ -125,11 +135,11 @@ impl<D: Disk> HintQueues<D> {
             match self.send_some(queue, std::mem::take(&mut hints), bytes).await? {
                 Sent::Taken => refused = 0,
                 Sent::Refused => refused += 1,
-                Sent::Unanswered => return Ok(false),
+                Sent::Unanswered => return Ok(Sent::Unanswered),
             }
             queue.taken(through).await?;
             if through == last || refused == REFUSED_MAX {
-                return Ok(refused == 0);
+                return Ok(if refused == 0 { Sent::Taken } else { Sent::Refused });
             }
             bytes = 0;
         }

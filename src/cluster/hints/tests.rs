@@ -8,7 +8,6 @@ use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGro
 
 use super::super::writes::{Taken, batches_of};
 use super::super::{Call, CallError, NodeState, Pieces};
-use super::gaps::Gap;
 use super::*;
 use crate::meta::apply::apply;
 use crate::meta::{Command, Data};
@@ -74,7 +73,7 @@ impl Nodes for Others {
         let answer = self.0.up.borrow().contains(&node.0).then(|| match call {
             Call::Write => self.0.take(node.0, &body),
             Call::Gaps => {
-                let gaps: Vec<Gap> = whole(&body).expect("gaps");
+                let (node, gaps): (NodeId, Vec<Gap>) = whole(&body).expect("gaps");
                 self.0.told.borrow_mut().extend(gaps.into_iter().map(|gap| (node.0, gap)));
                 vec![0]
             }
@@ -166,7 +165,10 @@ impl World {
     async fn queues(&self, core: (usize, usize), limits: HintLimits) -> HintQueues<SimDisk> {
         let (own, others, heard) =
             (Rc::clone(&self.cluster), Rc::clone(&self.cluster), Rc::clone(&self.cluster));
+        let runtime = self.runtime.clone();
         let around = Surroundings {
+            common_index: Rc::new(|| u64::MAX),
+            clock: Rc::new(move || runtime.wall_ns() as u64),
             runtime: self.runtime.clone(),
             view: self.view.clone(),
             nodes: Rc::new(Others(Rc::clone(&self.cluster))),
@@ -341,7 +343,7 @@ fn a_node_fetches_what_it_lacks_from_every_other_owner_when_that_has_all_itself(
     run(3, |mut world| async move {
         let queues = world.queues((1, 2), LIMITS).await;
         let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: BEGIN + 5, until: BEGIN + 9 };
-        queues.noting()(vec![gap]).await.expect("noted");
+        queues.noting()(NodeId(1), vec![gap]).await.expect("noted");
         world.cluster.arrived.set(BEGIN + 7);
         world.cluster.up.borrow_mut().push(2);
         world.runtime.sleep(Duration::from_secs(1)).await;

@@ -31,6 +31,8 @@ pub enum FileRequest {
     ListNewer { shard: ShardRef, span: Range<Version>, token: u64 },
     /// The clock up to which all that was written has been in the shard.
     Settled { shard: ShardRef },
+    /// The core's WAL, and up to where the shard does not need it.
+    Replayed { shard: ShardRef },
     /// What it holds, as [`ContentNow`](super::contents::ContentNow).
     Content { shard: ShardRef },
     /// Bytes of one of them.
@@ -71,6 +73,7 @@ impl<D: Disk> Server<D> {
                 return Ok(coded::bytes_of(&self.store.settled_in(shard).await?.0));
             }
             FileRequest::Content { shard } => return Ok(coded::bytes_of(&self.content(shard)?)),
+            FileRequest::Replayed { shard } => return Ok(coded::bytes_of(&self.store.replayed(shard))),
             FileRequest::Room => return Ok(coded::bytes_of(&self.store.free_bytes().await?)),
         }
         Ok(Vec::new())
@@ -79,7 +82,7 @@ impl<D: Disk> Server<D> {
     async fn take_newer(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
         let manifest = manifest_of(manifest)?;
         for file in &manifest.files {
-            self.check_file(shard, file.id).await?;
+            self.learn_fields(shard, file.id).await?;
         }
         self.store.take_newer(shard, &manifest).await
     }
@@ -87,36 +90,44 @@ impl<D: Disk> Server<D> {
     async fn take_copy(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
         let manifest = manifest_of(manifest)?;
         for file in &manifest.files {
-            self.check_file(shard, file.id).await?;
+            self.learn_fields(shard, file.id).await?;
         }
-        self.store.take_copy(shard, &manifest, self.now_ns()).await
+        let mut replayed = Vec::new();
+        for core in 0..self.cores.count() {
+            let answer = self.cores.file(core, FileRequest::Replayed { shard }).await?;
+            replayed.extend(coded::whole::<(u64, u64)>(&answer));
+        }
+        self.store.take_copy(shard, &manifest, &replayed, self.now_ns()).await
     }
 
+    /// A field has one type in a group: a file from outside that says otherwise is not taken.
     async fn take_file(&self, shard: ShardRef, name: u64) -> Result<()> {
-        self.check_file(shard, name).await?;
+        if let Some(conflict) = self.learn_fields(shard, name).await? {
+            self.store.forget_incoming(shard, name).await?;
+            return Err(Error::Invalid(conflict));
+        }
         self.store.take_beneath(shard, name).await
     }
 
-    /// A field has one type in a group: a file that says otherwise is not taken.
-    async fn check_file(&self, shard: ShardRef, name: u64) -> Result<()> {
-        let fields = self.store.check_incoming(shard, name).await?;
+    /// Checks a file that came in; tells the first of its fields that has another type here. That does not keep out what another
+    /// owner has: two types may get in while nodes are away, and then all owners hold both.
+    async fn learn_fields(&self, shard: ShardRef, name: u64) -> Result<Option<String>> {
+        let (fields, mut conflict) = (self.store.check_incoming(shard, name).await?, None);
         for asked in fields.chunks(FIELDS_ASKED_AT_ONCE) {
             let held = self.cores.register_fields(shard.group, asked.to_vec()).await?;
-            if let Some((field, known)) =
-                asked.iter().zip(&held).find(|(asked, held)| asked.field_type != held.field_type)
-            {
-                self.store.forget_incoming(shard, name).await?;
-                return Err(Error::Invalid(format!(
+            let differing = asked.iter().zip(&held).find(|(asked, held)| asked.field_type != held.field_type);
+            conflict = conflict.or(differing.map(|(field, known)| {
+                format!(
                     "field \"{}\" on measurement \"{}\" is type {} in the file, already exists as type {}",
                     String::from_utf8_lossy(&field.field),
                     String::from_utf8_lossy(&field.measurement),
                     field.field_type.name(),
                     known.field_type.name()
-                )));
-            }
+                )
+            }));
             self.store.learn_fields(shard.group, &held);
         }
-        Ok(())
+        Ok(conflict)
     }
 }
 

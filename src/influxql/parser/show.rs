@@ -36,6 +36,7 @@ impl Parser<'_> {
                 self.expect(Token::Groups)?;
                 Ok(Statement::ShowShardGroups)
             }
+            Token::Replication => Ok(Statement::ShowReplication),
             Token::Shards => Ok(Statement::ShowShards),
             Token::Stats => Ok(Statement::ShowStats { module: self.parse_module()? }),
             Token::Subscriptions => Ok(Statement::ShowSubscriptions),

@@ -15,14 +15,11 @@ use crate::meta::shard_group;
 /// Shards that move at once: each waits until all nodes know of it, and together they wait once.
 const TOGETHER_MAX: usize = 16;
 
-/// A group is looked at so long after its end, ns: by then hardly anybody writes to it.
-const AFTER_END_NS: i64 = 3_600 * 1_000_000_000;
-
 /// What should move so that all nodes have equally many of the shards that are complete. Nothing, while some are still on their way.
 pub fn wanted(data: &Data, silent: &[NodeId], now: i64) -> Vec<ShardMove> {
     let nodes = data.nodes.iter().filter(|node| node.is_data && !silent.contains(&node.id));
     let mut held: BTreeMap<NodeId, usize> = nodes.map(|node| (node.id, 0)).collect();
-    let complete = || data.live_shards().filter(|(group, _)| group.end.saturating_add(AFTER_END_NS) <= now);
+    let complete = || data.live_shards().filter(|(group, _)| group.is_complete(now));
     for owner in complete().flat_map(|(_, shard)| &shard.owners) {
         held.entry(owner.node).and_modify(|count| *count += 1);
     }

@@ -201,17 +201,24 @@ pub struct NodesNow {
     pub leader: Option<NodeId>,
     /// They lack something that others have.
     pub behind: Vec<NodeId>,
+    /// And how old the oldest of it is, ns, where that is known.
+    pub lacking: Vec<(NodeId, u64)>,
     /// And for how long nothing was heard of them, ns.
     pub silent: Vec<(NodeId, u64)>,
 }
 
+fn whole_seconds(ns: u64) -> String {
+    format_duration_go(i64::try_from(ns).unwrap_or(i64::MAX) / SECOND * SECOND)
+}
+
 impl NodesNow {
+    fn is_well(&self, node: NodeId) -> bool {
+        !self.behind.contains(&node) && self.silent.iter().all(|(silent, _)| *silent != node)
+    }
+
     fn state(&self, node: NodeId) -> String {
         match self.silent.iter().find(|(silent, _)| *silent == node) {
-            Some((_, ns)) => {
-                let seconds = i64::try_from(*ns).unwrap_or(i64::MAX) / SECOND * SECOND;
-                format!("silent for {}", format_duration_go(seconds))
-            }
+            Some((_, ns)) => format!("silent for {}", whole_seconds(*ns)),
             None if self.behind.contains(&node) => "catching up".to_owned(),
             None => "up".to_owned(),
         }
@@ -236,6 +243,41 @@ pub async fn servers(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) ->
     let role = |node: &NodeInfo| if now.leader == Some(node.id) { "leader" } else { "follower" };
     let meta = meta.nodes.iter().filter(|node| node.is_meta).map(|node| row(node, role(node)));
     send(sink, "meta_nodes", &columns, meta.collect()).await
+}
+
+/// Every shard with the copies its policy wants and those that are there and current; those that lack most come first.
+pub async fn replication(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) -> Result<()> {
+    let owner = |owner: &ShardOwner| match now.is_well(owner.node) {
+        true => shown(owner),
+        false => format!("{} ({})", owner.node, now.state(owner.node)),
+    };
+    let mut rows = Vec::new();
+    for database in &meta.databases {
+        for policy in &database.retention_policies {
+            let shards =
+                policy.live_groups().flat_map(|group| group.shards.iter().map(move |shard| (group, shard)));
+            for (group, shard) in shards {
+                let wanted = u64::from(policy.replica_n.max(1));
+                let current = shard.serving().filter(|node| now.is_well(*node)).count() as u64;
+                let lacked = now.lacking.iter().filter(|(node, _)| shard.is_on(*node)).map(|(_, ns)| *ns);
+                let row = vec![
+                    integer(shard.id.0),
+                    Cell::text(database.name.as_str()),
+                    Cell::text(policy.name.as_str()),
+                    Cell::text(seconds(group.start)),
+                    integer(wanted),
+                    integer(current),
+                    Cell::text(whole_seconds(lacked.max().unwrap_or(0))),
+                    Cell::text(shard.owners.iter().map(owner).collect::<Vec<_>>().join(",")),
+                ];
+                rows.push((if current < wanted { current } else { u64::MAX }, row));
+            }
+        }
+    }
+    rows.sort_by_key(|(safety, _)| *safety);
+    let columns =
+        ["id", "database", "retention_policy", "start_time", "wanted", "current", "behind", "owners"];
+    send(sink, "replication", &columns, rows.into_iter().map(|(_, row)| row).collect()).await
 }
 
 pub async fn rejects(rejects: &[Reject], sink: &mut impl ResultSink) -> Result<()> {

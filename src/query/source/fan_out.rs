@@ -6,7 +6,8 @@
 //! of a measurement is [`kept`](super::kept); those that have no series with the tags asked for are then left out. Only the
 //! node itself knows at once of new series, so that it alone leaves out cores of its own.
 //!
-//! A node that was away asks others for its own shards, too, until it has caught up.
+//! A node that was away asks others for its own shards, too, until it has caught up. One that may not know of all shards
+//! and deletes there are answers with a warning.
 
 mod served;
 
@@ -46,7 +47,10 @@ const FINDING_PAUSE: u64 = 20;
 
 /// Whoever asks waits so long for deletes that this node has missed, and looks this often.
 const DELETES_MAX: Duration = Duration::from_secs(4);
-const DELETE_LOOKS: Duration = Duration::from_millis(10);
+const LOOKS: Duration = Duration::from_millis(10);
+
+/// And so long for a catalogue that others have, or for their word.
+const NEWS_MAX: Duration = Duration::from_secs(1);
 
 /// Shards of this node by the core that has them.
 type ByCore = BTreeMap<usize, Vec<ShardRef>>;
@@ -188,17 +192,36 @@ impl FanOut {
 
     /// What was deleted while this node was away is shown to nobody. `false`: that takes too long.
     async fn deletes_are_done(&self) -> bool {
-        let is_done = || self.cores.view().current().missed_delete(self.this()).is_none();
-        let runtime = self.cores.runtime();
-        let done = async {
-            while !is_done() {
-                runtime.sleep(DELETE_LOOKS).await;
-            }
-        };
-        is_done() || runtime.timeout(DELETES_MAX, done).await.is_some()
+        self.until(DELETES_MAX, || self.cores.view().current().missed_delete(self.this()).is_none()).await
     }
 
-    async fn until_deletes_are_done(&self) -> EngineResult<()> {
+    /// Whether it is so within this time.
+    async fn until(&self, time: Duration, is_so: impl Fn() -> bool) -> bool {
+        let runtime = self.cores.runtime();
+        let looking = async {
+            while !is_so() {
+                runtime.sleep(LOOKS).await;
+            }
+        };
+        is_so() || runtime.timeout(time, looking).await.is_some()
+    }
+
+    /// Whether this node has lately asked the others, and knows all shards that they did.
+    fn has_the_news(&self) -> bool {
+        let lag = self.cores.lag();
+        lag.valid_until_ns.is_none_or(|until_ns| {
+            self.cores.runtime().monotonic_ns() < until_ns
+                && self.cores.view().current().index >= lag.newest_index
+        })
+    }
+
+    /// Waits for what this node has missed of the catalogue.
+    async fn catch_up(&self) -> EngineResult<()> {
+        // A statement waits in vain only once.
+        let is_current = !self.may_lack_rows() && self.until(NEWS_MAX, || self.has_the_news()).await;
+        if !is_current || self.cores.lag().is_cut_off {
+            self.may_lack_rows.set(true);
+        }
         let late =
             || Error::Invalid("rows deleted while this node was away are still being removed".to_owned());
         self.deletes_are_done().await.then_some(()).ok_or_else(late)
@@ -343,7 +366,7 @@ impl DataSource for FanOut {
     }
 
     async fn catalog(&self, place: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>> {
-        self.until_deletes_are_done().await?;
+        self.catch_up().await?;
         let ask = async |is_last_resort| {
             let shards = self.shards(place, request.time, is_last_resort);
             match shards.away.is_empty() {
@@ -358,7 +381,7 @@ impl DataSource for FanOut {
     }
 
     async fn scan(&self, place: &Place, request: &ScanRequest) -> Result<Vec<ScanStream>> {
-        self.until_deletes_are_done().await?;
+        self.catch_up().await?;
         let ask = async |is_last_resort| {
             let Shards { mut here, away } = self.shards(place, request.time, is_last_resort);
             self.leave_out(&mut here, &request.measurement, request.series.as_ref());

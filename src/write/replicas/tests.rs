@@ -44,7 +44,6 @@ struct Cluster {
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
     /// Of whom a batch was kept for.
     hinted: RefCell<Vec<u64>>,
-    hints_fail: std::cell::Cell<bool>,
     decided: RefCell<FieldTypes>,
     data: RefCell<Arc<Data>>,
     under_way: UnderWay,
@@ -163,12 +162,13 @@ impl Hints for Node {
     fn keep(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<(), Error>> {
         let (cluster, count) = (Rc::clone(&self.0), entries.len());
         Box::pin(async move {
-            if cluster.hints_fail.get() {
-                return Err(Error::DiskFull { free_bytes: 0 });
-            }
             cluster.hinted.borrow_mut().extend(std::iter::repeat_n(node.0, count));
             Ok(())
         })
+    }
+
+    fn note_unkept(&self, _: NodeId, _: Vec<Gap>) -> LocalFuture<()> {
+        unreachable!("all hints are kept here")
     }
 
     fn room(&self) -> LocalFuture<()> {
@@ -302,7 +302,6 @@ fn write_to(data: Arc<Data>, are: &[(u64, Is)], level: Consistency, lines: &'sta
         are: RefCell::new(are.iter().copied().collect()),
         stored: RefCell::default(),
         hinted: RefCell::default(),
-        hints_fail: Default::default(),
         decided: RefCell::default(),
         data: RefCell::new(data),
         under_way: UnderWay::default(),
@@ -433,9 +432,16 @@ fn rows_of_another_type_never_leave_the_node_and_are_told_at_every_level() {
 #[test]
 fn new_fields_wait_for_whoever_decides_their_types_and_then_somebody_else_does() {
     let seen = write_to(serving(&[1, 3]), &[(2, Is::Quiet)], Consistency::One, "m v=1 1");
+    assert_eq!(seen.result, Ok(Written { points: 1 }));
+    assert_eq!(seen.took.as_secs(), 3, "it may be back in a moment");
+
+    let seen = write_to(serving(&[2]), &[(2, Is::Quiet)], Consistency::One, "m v=1 1");
     let told = "node 2 decides the types of new fields: it does not answer";
-    assert_eq!((seen.status, seen.result), (503, Err(told.to_owned())));
-    assert!(seen.took >= TIMEOUT, "it may be back in a moment");
+    assert_eq!(
+        (seen.status, seen.result),
+        (503, Err(told.to_owned())),
+        "nobody else has a part in the group"
+    );
     assert!(seen.cluster.stored.borrow().is_empty() && seen.cluster.hinted.borrow().is_empty());
 
     for is in [Is::Silent, Is::Ended] {

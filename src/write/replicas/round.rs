@@ -1,0 +1,106 @@
+//! Counts the owners that have each batch of a write, until its level is met or cannot be any more.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use tidemark_engine::model::NodeId;
+use tidemark_engine::wait::Signal;
+
+use crate::write::{Consistency, Routed, WriteError};
+
+/// Batches on their way, and how many owners have each.
+pub struct Round {
+    pub batches: Vec<Routed>,
+    pub consistency: Consistency,
+    progress: RefCell<Vec<Progress>>,
+    /// Raised with every answer.
+    pub changed: Signal,
+}
+
+/// Of one batch; owners that count for no level are left out.
+struct Progress {
+    wanted: usize,
+    taken: usize,
+    open: usize,
+    /// Why the first one that refused it did.
+    refusal: Option<WriteError>,
+}
+
+impl Progress {
+    fn is_met(&self) -> bool {
+        self.taken >= self.wanted
+    }
+
+    fn is_lost(&self) -> bool {
+        self.taken + self.open < self.wanted
+    }
+
+    fn error(&self) -> WriteError {
+        match &self.refusal {
+            // Some have it, or will have.
+            _ if self.taken + self.open > 0 => WriteError::Unreached("partial write".to_owned()),
+            Some(WriteError::Unreached(reason)) => WriteError::Unreached(format!("write failed: {reason}")),
+            // This node's own words, as of a single one.
+            Some(refusal) => refusal.clone(),
+            None => WriteError::Unreached("write failed".to_owned()),
+        }
+    }
+}
+
+impl Round {
+    pub fn new(batches: Vec<Routed>, consistency: Consistency) -> Self {
+        let progress = batches.iter().map(|routed| {
+            let open = routed.shard().serving().count();
+            Progress { wanted: consistency.required(open), taken: 0, open, refusal: None }
+        });
+        let progress = RefCell::new(progress.collect());
+        Self { batches, consistency, progress, changed: Signal::new() }
+    }
+
+    /// Positions of the batches of every owner.
+    pub fn by_node(&self) -> BTreeMap<NodeId, Vec<usize>> {
+        let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (at, routed) in self.batches.iter().enumerate() {
+            for owner in &routed.shard().owners {
+                by_node.entry(owner.node).or_default().push(at);
+            }
+        }
+        by_node
+    }
+
+    pub fn taken(&self, at: usize, node: NodeId) {
+        self.note(at, node, |progress| progress.taken += 1);
+    }
+
+    pub fn refused(&self, at: usize, node: NodeId, error: WriteError) {
+        self.note(at, node, |progress| {
+            progress.refusal.get_or_insert(error);
+        });
+    }
+
+    fn note(&self, at: usize, node: NodeId, answer: impl FnOnce(&mut Progress)) {
+        if self.batches[at].shard().serving().any(|serving| serving == node) {
+            let mut progress = self.progress.borrow_mut();
+            progress[at].open -= 1;
+            answer(&mut progress[at]);
+        }
+        self.changed.raise();
+    }
+
+    pub fn is_decided(&self) -> bool {
+        let progress = self.progress.borrow();
+        progress.iter().all(Progress::is_met) || progress.iter().any(Progress::is_lost)
+    }
+
+    /// Of each batch that too few owners have. One that nobody can have any more speaks for those still under way.
+    pub fn errors(&self) -> Vec<Option<WriteError>> {
+        let progress = self.progress.borrow();
+        let lost = progress.iter().find(|progress| progress.is_lost()).map(Progress::error);
+        let error = |progress: &Progress| match progress {
+            met if met.is_met() => None,
+            lost if lost.is_lost() => Some(lost.error()),
+            _ => Some(lost.clone().unwrap_or(WriteError::Timeout)),
+        };
+        progress.iter().map(error).collect()
+    }
+}

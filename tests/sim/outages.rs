@@ -1,0 +1,210 @@
+//! One node of three is away, or its disk or clock is not well: one case at a time, with what the others do meanwhile.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::zip;
+use tidemark::query::result::Cell;
+use tidemark::write::Consistency::{All, One, Quorum};
+
+use crate::cluster::{NODES, World};
+use crate::copies::{ROWS, all_have, begin, simulated};
+use crate::node::Node;
+
+const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
+const SOON: Duration = Duration::from_secs(10);
+
+fn node(world: &World, at: usize) -> Rc<Node> {
+    world.running(at).expect("it runs").node
+}
+
+async fn wait(world: &World, seconds: u64) {
+    world.simulation.runtime().sleep(Duration::from_secs(seconds)).await;
+}
+
+/// Three nodes that all vote, with [`ROWS`] of `v`.
+async fn settled(world: &World, copies: usize) {
+    begin(world, copies).await;
+    wait(world, 5).await;
+}
+
+/// Soon every node has so many values of a field in its own copy: nobody is behind, so that it asks no other.
+async fn each_has(world: &World, field: &str, rows: i64) {
+    world.simulation.runtime().sleep(SOON).await;
+    assert!((0..NODES).all(|at| node(world, at).cores().lag().behind.is_empty()));
+    all_have(world, field, rows, Duration::ZERO).await;
+}
+
+#[test]
+fn a_batch_that_is_refused_again_and_again_is_kept_once() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        world.kill(2, false);
+        wait(&world, 20).await;
+        let first = node(&world, 0);
+        let before = first.hints_kept();
+        for _ in 0..10 {
+            let refused = first.write_at(All, 0, "m v=1i 1").await.expect_err("an owner is away");
+            assert_eq!((refused.status(), refused.to_string().as_str()), (503, "partial write"));
+            wait(&world, 1).await;
+        }
+        assert_eq!(first.hints_kept() - before, 1);
+        world.start(2, 1).await.expect("starts");
+        each_has(&world, "v", ROWS + 1).await;
+        first.write_at(All, 0, "m v=1i 1").await.expect("all are there");
+    });
+}
+
+#[test]
+fn others_go_on_beside_a_full_disk_and_its_node_gets_everything_later() {
+    for full in 0..NODES {
+        simulated(async move |world| {
+            settled(&world, 3).await;
+            world.disk(full).set_capacity(Some(0));
+            // It can keep this neither as rows nor as a hint.
+            node(&world, full).write_at(Quorum, 0, "m v=1i 1").await.expect("the others take it");
+            let other = node(&world, (full + 1) % NODES);
+            for week in 0..4 {
+                let line = format!("m new=1i {}", week * WEEK);
+                other.write_at(Quorum, 0, &line).await.expect("new fields and groups need no full disk");
+            }
+            wait(&world, 20).await;
+            assert!(node(&world, full).troubles().await[0].starts_with("disk full"));
+            let answer = node(&world, full).query(0, "SELECT new FROM m").await.expect("an answer");
+            assert_eq!(answer.messages.len(), 1, "it does not know the new groups, and says so");
+            world.disk(full).set_capacity(None);
+            world.kill(full, true);
+            world.start(full, 1).await.expect("starts");
+            each_has(&world, "v", ROWS + 1).await;
+            each_has(&world, "new", 4).await;
+        });
+    }
+}
+
+#[test]
+fn writes_of_a_node_that_starts_with_its_clock_behind_are_not_taken_for_old_ones() {
+    for cut_off in [Duration::ZERO, Duration::from_secs(5)] {
+        simulated(async move |world| {
+            settled(&world, 3).await;
+            wait(&world, 60).await;
+            world.kill(1, true);
+            world.set_clock(1, -100_000);
+            let back = async {
+                world.start(1, 1).await.expect("starts");
+                node(&world, 1).write_at(One, 0, "m v=1i 1").await.expect("written");
+            };
+            zip(world.cut_off(1, cut_off), back).await;
+            each_has(&world, "v", ROWS + 1).await;
+        });
+    }
+}
+
+#[test]
+fn what_stood_in_damaged_hints_comes_from_other_owners() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        world.kill(2, false);
+        for at in 1..=4 {
+            node(&world, 0).write_at(Quorum, 0, &format!("m v=1i {at}")).await.expect("written");
+            wait(&world, 20).await;
+        }
+        world.kill(0, false);
+        let disk = world.disk(0);
+        let hints =
+            disk.files().into_iter().find(|(path, bytes)| path.starts_with("hints/3/") && !bytes.is_empty());
+        disk.flip(&hints.expect("a queue").0, 60, 4);
+        world.start(0, 1).await.expect("starts");
+        world.start(2, 1).await.expect("starts");
+        each_has(&world, "v", ROWS + 4).await;
+    });
+}
+
+#[test]
+fn a_node_that_is_cut_off_says_that_rows_may_be_missing_and_the_others_do_not() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        let asked = async {
+            wait(&world, 5).await;
+            for (at, warnings) in [(0, 0), (1, 1), (2, 0)] {
+                let answer = node(&world, at).query(0, "SELECT count(v) FROM m").await.expect("an answer");
+                assert_eq!(answer.messages.len(), warnings, "node {}", at + 1);
+            }
+        };
+        zip(world.cut_off(1, SOON), asked).await;
+    });
+}
+
+#[test]
+fn shards_of_a_node_that_is_away_stay_its_own_and_are_listed_as_short_of_a_copy() {
+    simulated(async |world| {
+        settled(&world, 2).await;
+        let first = node(&world, 0);
+        let of_third = || first.cores().view().current().shards_of(tidemark_engine::model::NodeId(3)).count();
+        let current_copies = async || {
+            let answer = first.query(0, "SHOW REPLICATION").await.expect("an answer");
+            (0..answer.series[0].rows()).map(|at| answer.series[0].values[5].get(at)).collect::<Vec<_>>()
+        };
+        let before = of_third();
+        world.kill(2, true);
+        wait(&world, 40).await;
+        first.write_at(All, 0, &format!("m v=1i {WEEK}")).await.expect("a new group does without it");
+        assert_eq!(of_third(), before);
+        let copies = current_copies().await;
+        let (short, whole) = copies.split_at(before);
+        assert!(!short.is_empty() && short.iter().all(|copies| *copies == Cell::Integer(1)), "{copies:?}");
+        assert!(!whole.is_empty() && whole.iter().all(|copies| *copies == Cell::Integer(2)), "{copies:?}");
+        world.start(2, 1).await.expect("starts");
+        each_has(&world, "v", ROWS + 1).await;
+        assert!(current_copies().await.iter().all(|copies| *copies == Cell::Integer(2)));
+    });
+}
+
+#[test]
+fn hints_that_go_with_a_removed_node_are_made_up_for() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        world.kill(2, false);
+        node(&world, 0).write_at(Quorum, 0, "m v=1i 1").await.expect("written");
+        wait(&world, 20).await;
+        world.kill(0, true);
+        world.start(2, 1).await.expect("starts");
+        wait(&world, 5).await;
+        node(&world, 1).query(0, "DROP SERVER 1").await.expect("dropped");
+        wait(&world, 10).await;
+        assert!(node(&world, 2).cores().lag().behind.is_empty());
+        let answer = node(&world, 2).query(0, "SELECT v FROM m").await.expect("an answer");
+        assert_eq!(answer.series.iter().map(|series| series.rows() as i64).sum::<i64>(), ROWS + 1);
+    });
+}
+
+#[test]
+fn what_the_only_voter_could_not_write_down_is_decided_nowhere() {
+    simulated(async |world| {
+        for at in 0..2 {
+            world.start(at, 1).await.expect("starts");
+        }
+        wait(&world, 5).await;
+        world.disk(0).set_capacity(Some(0));
+        for _ in 0..2 {
+            node(&world, 0).query(0, "CREATE DATABASE refused").await.expect_err("the disk is full");
+        }
+        wait(&world, 1).await;
+        world.disk(0).set_capacity(None);
+        node(&world, 0).query(0, "CREATE DATABASE made").await.expect("created");
+        wait(&world, 5).await;
+        assert_eq!(node(&world, 0).cores().view().current(), node(&world, 1).cores().view().current());
+    });
+}
+
+#[test]
+fn a_node_whose_catalogue_lags_also_deletes_in_groups_it_did_not_know() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        let first = node(&world, 0);
+        world.disk(2).pause();
+        first.write_at(Quorum, 0, &format!("m v=1i {WEEK}")).await.expect("written");
+        first.query(0, &format!("DELETE FROM m WHERE time >= {WEEK}")).await.expect("deleted");
+        world.disk(2).resume();
+        each_has(&world, "v", ROWS).await;
+    });
+}
