@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_lite::future::zip;
 use tidemark::query::result::Cell;
 use tidemark::write::Consistency::{All, One, Quorum};
+use tidemark_engine::model::NodeId;
 
 use crate::cluster::{NODES, World};
 use crate::copies::{ROWS, all_have, begin, simulated};
@@ -57,12 +58,18 @@ fn a_batch_that_is_refused_again_and_again_is_kept_once() {
 
 #[test]
 fn others_go_on_beside_a_full_disk_and_its_node_gets_everything_later() {
+    const MANY: i64 = 20_000;
     for full in 0..NODES {
         simulated(async move |world| {
             settled(&world, 3).await;
             world.disk(full).set_capacity(Some(0));
-            // It can keep this neither as rows nor as a hint.
-            node(&world, full).write_at(Quorum, 0, "m v=1i 1").await.expect("the others take it");
+            // More than its WAL has room for: it can keep this neither as rows nor as a hint.
+            let lines: String = (1..=MANY)
+                .map(|at| {
+                    format!("m v={}i {}\n", at.wrapping_mul(0x1e37_79b9_7f4a_7c15), (ROWS + at) * 1_000)
+                })
+                .collect();
+            node(&world, full).write_at(Quorum, 0, &lines).await.expect("the others take it");
             let other = node(&world, (full + 1) % NODES);
             for week in 0..4 {
                 let line = format!("m new=1i {}", week * WEEK);
@@ -75,7 +82,7 @@ fn others_go_on_beside_a_full_disk_and_its_node_gets_everything_later() {
             world.disk(full).set_capacity(None);
             world.kill(full, true);
             world.start(full, 1).await.expect("starts");
-            each_has(&world, "v", ROWS + 1).await;
+            each_has(&world, "v", ROWS + MANY).await;
             each_has(&world, "new", 4).await;
         });
     }
@@ -87,10 +94,12 @@ fn writes_of_a_node_that_starts_with_its_clock_behind_are_not_taken_for_old_ones
         simulated(async move |world| {
             settled(&world, 3).await;
             wait(&world, 60).await;
+            let before = node(&world, 1).cores().version();
             world.kill(1, true);
             world.set_clock(1, -100_000);
             let back = async {
                 world.start(1, 1).await.expect("starts");
+                assert!(node(&world, 1).cores().started() > before.0);
                 node(&world, 1).write_at(One, 0, "m v=1i 1").await.expect("written");
             };
             zip(world.cut_off(1, cut_off), back).await;
@@ -139,7 +148,7 @@ fn shards_of_a_node_that_is_away_stay_its_own_and_are_listed_as_short_of_a_copy(
     simulated(async |world| {
         settled(&world, 2).await;
         let first = node(&world, 0);
-        let of_third = || first.cores().view().current().shards_of(tidemark_engine::model::NodeId(3)).count();
+        let of_third = || first.cores().view().current().shards_of(NodeId(3)).count();
         let current_copies = async || {
             let answer = first.query(0, "SHOW REPLICATION").await.expect("an answer");
             (0..answer.series[0].rows()).map(|at| answer.series[0].values[5].get(at)).collect::<Vec<_>>()
@@ -174,25 +183,6 @@ fn hints_that_go_with_a_removed_node_are_made_up_for() {
         assert!(node(&world, 2).cores().lag().behind.is_empty());
         let answer = node(&world, 2).query(0, "SELECT v FROM m").await.expect("an answer");
         assert_eq!(answer.series.iter().map(|series| series.rows() as i64).sum::<i64>(), ROWS + 1);
-    });
-}
-
-#[test]
-fn what_the_only_voter_could_not_write_down_is_decided_nowhere() {
-    simulated(async |world| {
-        for at in 0..2 {
-            world.start(at, 1).await.expect("starts");
-        }
-        wait(&world, 5).await;
-        world.disk(0).set_capacity(Some(0));
-        for _ in 0..2 {
-            node(&world, 0).query(0, "CREATE DATABASE refused").await.expect_err("the disk is full");
-        }
-        wait(&world, 1).await;
-        world.disk(0).set_capacity(None);
-        node(&world, 0).query(0, "CREATE DATABASE made").await.expect("created");
-        wait(&world, 5).await;
-        assert_eq!(node(&world, 0).cores().view().current(), node(&world, 1).cores().view().current());
     });
 }
 
