@@ -16,6 +16,8 @@ pub enum Call {
     Catalogue,
     /// The clock of versions, for a node that starts.
     Clock,
+    /// Answered when all cores of the node have the catalogue up to an index.
+    Reached,
     /// Batches for shards of the node.
     Write,
     /// The types that hold for fields of a group.
@@ -41,12 +43,13 @@ pub enum Call {
 }
 
 impl Call {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
         Self::Catalogue,
         Self::Clock,
+        Self::Reached,
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
@@ -67,6 +70,7 @@ impl Call {
             Self::Join => 0x003,
             Self::Catalogue => 0x004,
             Self::Clock => 0x005,
+            Self::Reached => 0x006,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -92,6 +96,7 @@ impl Call {
             | Self::Join
             | Self::Catalogue
             | Self::Clock
+            | Self::Reached
             | Self::RegisterFields
             | Self::Debts
             | Self::KnownFields
@@ -106,7 +111,13 @@ impl Call {
     pub fn is_question(self) -> bool {
         matches!(
             self,
-            Self::Catalogue | Self::Debts | Self::KnownFields | Self::Files | Self::Scan | Self::Catalog
+            Self::Catalogue
+                | Self::Reached
+                | Self::Debts
+                | Self::KnownFields
+                | Self::Files
+                | Self::Scan
+                | Self::Catalog
         )
     }
 }

@@ -19,6 +19,7 @@ mod peers;
 pub mod raft_link;
 mod server;
 pub mod shard_copy;
+mod spread;
 #[cfg(all(test, feature = "sim"))]
 mod tests;
 mod told;

@@ -10,6 +10,7 @@ use tidemark_engine::coded_struct;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::coded::{self, Coded, Malformed, take_byte};
 
+use super::spread::{self, Spread};
 use super::{Answer, Call, Nodes, clock};
 use crate::cores::Cores;
 use crate::meta::{Asked, Command, Data, Link, MetaError, MetaStore, NodeInfo};
@@ -26,7 +27,16 @@ const STATE_BYTES: usize = 128 * 1024;
 pub const FOREIGN_DATA: &str = "data belongs to another cluster; start without -join or with empty folders";
 
 /// The way to the other members.
-pub struct RaftLink(pub Rc<dyn Nodes>);
+pub struct RaftLink {
+    nodes: Rc<dyn Nodes>,
+    spread: Rc<Spread>,
+}
+
+impl RaftLink {
+    pub fn new(nodes: Rc<dyn Nodes>) -> Self {
+        Self { nodes, spread: Rc::default() }
+    }
+}
 
 impl Link for RaftLink {
     fn ask(&self, node: NodeId, asked: Asked, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>> {
@@ -36,8 +46,13 @@ impl Link for RaftLink {
             Asked::Index => Call::Catalogue,
         };
         let time = if body.len() > STATE_BYTES { STATE_MAX } else { ANSWER_MAX };
-        let answered = self.0.call(node, call, body, time);
+        let answered = self.nodes.call(node, call, body, time);
         Box::pin(async move { answered.await.ok() })
+    }
+
+    fn spread(&self, members: Vec<NodeId>, index: u64, known: u64) -> LocalFuture<()> {
+        let (nodes, spread) = (Rc::clone(&self.nodes), Rc::clone(&self.spread));
+        Box::pin(async move { spread.wait(&*nodes, members, index, known).await })
     }
 }
 
@@ -136,6 +151,10 @@ impl CatalogueCalls {
                 Err(_) => return answer.unsupported(),
             },
             Call::Clock => match clock::serve(self.cores.get(), &body) {
+                Some(bytes) => bytes,
+                None => return answer.unsupported(),
+            },
+            Call::Reached => match spread::serve(self.cores.get(), &body).await {
                 Some(bytes) => bytes,
                 None => return answer.unsupported(),
             },

@@ -358,7 +358,7 @@ impl<D: Disk> Server<D> {
         Ok(())
     }
 
-    /// Has a command decided, and answers once every core has the state it was decided in.
+    /// Has a command decided, and answers once every core has the state it was decided in; and every node that keeps up.
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
         let unavailable = |error: Error| MetaError::Unavailable(error.to_string());
         let meta = self.meta.as_ref().ok_or_else(|| unavailable(Error::Closed))?;
@@ -370,6 +370,9 @@ impl<D: Disk> Server<D> {
             self.store.refuse(&refusal);
         }
         self.cores.view().reached(index).await;
+        if outcome.is_ok() && !meta.is_alone() {
+            meta.spread(index, self.cores.lag().known_index).await;
+        }
         outcome
     }
 

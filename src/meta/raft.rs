@@ -35,6 +35,11 @@ const ASK_AGAIN: Duration = Duration::from_millis(10);
 pub trait Link: 'static {
     /// Has a node's [`MetaStore::answer`] answer. `None`: no answer came; it may have heard the question all the same.
     fn ask(&self, node: NodeId, asked: Asked, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>>;
+
+    /// See [`MetaStore::spread`]. Catalogues without cores have nothing to wait for.
+    fn spread(&self, _members: Vec<NodeId>, _index: u64, _known: u64) -> LocalFuture<()> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 /// What members ask of each other.
@@ -179,6 +184,12 @@ impl MetaStore {
         let _ = self.inbox.send(Input::Propose { command, answer });
         // The driver answers in any case, unless it has ended.
         answered.recv_async().await.unwrap_or_else(|_| Decision::unavailable("closed"))
+    }
+
+    /// Waits, for a moment at most, until the other nodes serve by the state with this index. They are `known` to have another one.
+    pub async fn spread(&self, index: u64, known: u64) {
+        let members = self.current().nodes.iter().map(|node| node.id).collect();
+        self.shared.link.spread(members, index, known).await;
     }
 
     /// The index of the state the leader has now; `None`: no leader says so in time.

@@ -74,7 +74,7 @@ pub async fn begin<D: Disk>(
 ) -> Result<(MetaStore, start::Beginning)> {
     let joins = neighbours.as_ref().is_some_and(|neighbours| !neighbours.join.is_empty());
     let link: Rc<dyn Link> = match &neighbours {
-        Some(neighbours) => Rc::new(RaftLink(Rc::clone(&neighbours.nodes))),
+        Some(neighbours) => Rc::new(RaftLink::new(Rc::clone(&neighbours.nodes))),
         None => Rc::new(NoLink),
     };
     let beginning = if joins { Beginning::Joining } else { Beginning::Alone };

@@ -188,7 +188,7 @@ impl Service for Rc<Calls> {
         let calls = Rc::clone(self);
         Box::pin(async move {
             let answered = match call {
-                Call::Raft | Call::Propose | Call::Join | Call::Catalogue | Call::Clock => {
+                Call::Raft | Call::Propose | Call::Join | Call::Catalogue | Call::Clock | Call::Reached => {
                     let (answer, answered) = flume::bounded(1);
                     let _ = calls.catalogue.send(Forwarded { from, call, body, answer });
                     let Ok(answered) = answered.recv_async().await else { return };

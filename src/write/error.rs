@@ -25,7 +25,7 @@ pub enum WriteError {
         dropped: u64,
         written: u64,
     },
-    /// No room now: the same write may succeed in a while.
+    /// Not now, as for lack of room: the same write may succeed in a while.
     Busy(String),
     /// The node takes no writes until somebody acts, or it is closing.
     Refused(String),
@@ -43,6 +43,11 @@ const BUSY_RETRY_SECONDS: u32 = 1;
 const REFUSED_RETRY_SECONDS: u32 = 10;
 
 impl WriteError {
+    /// Sent again, the points go by a newer catalogue.
+    pub(super) fn shard_dropped() -> Self {
+        Self::Busy("write failed: the shard was dropped".to_owned())
+    }
+
     /// The HTTP status.
     pub fn status(&self) -> u16 {
         match self {

@@ -9,7 +9,8 @@
 //! 6. What an owner did not take is kept for it: its task makes a hint of it. Whatever the client was told, the owners that
 //!    took a batch keep it, and the others get it.
 //!
-//! Owners that only join or leave get every write and count for no level.
+//! Owners that only join or leave get every write and count for no level. A batch whose shard was dropped is not acknowledged:
+//! this node may have heard late of it, and the client may mean a database that was made anew.
 
 mod registrars;
 mod repeats;
@@ -237,6 +238,7 @@ impl<L: Local> Replicas<L> {
         }
         let decided = round.changed.until(|| round.is_decided());
         let _ = others.runtime.timeout(others.write_timeout, decided).await;
+        round.follow(&self.local.catalogue());
         for (at, error) in positions.into_iter().zip(round.errors()) {
             if let Some(error) = error {
                 results[at] = Err(error);
@@ -410,7 +412,8 @@ async fn ask(
     let mut refused = Vec::new();
     for (at, taken) in batches.iter().copied().zip(taken) {
         match taken {
-            Taken::Stored | Taken::Gone => round.taken(at, node),
+            Taken::Stored => round.taken(at, node),
+            Taken::Gone => round.dropped(at),
             Taken::Moved(epoch) => refused.push((at, Refusal::Moved(epoch))),
             Taken::Refused(reason) => refused.push((at, Refusal::Other(reason))),
         }

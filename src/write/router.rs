@@ -92,7 +92,7 @@ struct Place {
 /// A finished batch on its way to the owners of its shard.
 pub struct Routed {
     pub write: ShardWrite,
-    /// As it was when the batch was made.
+    /// As it was when the batch was made, or last followed the catalogue.
     pub group: Arc<ShardGroupInfo>,
     /// The shard's position in its group.
     position: usize,
@@ -110,6 +110,10 @@ impl Routed {
         {
             (self.group, self.position) = (Arc::clone(group), position);
         }
+    }
+
+    pub fn is_dropped_in(&self, catalogue: &Data) -> bool {
+        catalogue.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
     }
 
     /// Once more, for another owner.

@@ -6,6 +6,7 @@
 
 mod cluster;
 mod copies;
+mod lagging;
 mod life;
 mod node;
 #[path = "../oracle/mod.rs"]

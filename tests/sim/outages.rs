@@ -15,7 +15,7 @@ use crate::node::Node;
 const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
 const SOON: Duration = Duration::from_secs(10);
 
-fn node(world: &World, at: usize) -> Rc<Node> {
+pub fn node(world: &World, at: usize) -> Rc<Node> {
     world.running(at).expect("it runs").node
 }
 
@@ -24,13 +24,13 @@ async fn wait(world: &World, seconds: u64) {
 }
 
 /// Three nodes that all vote, with [`ROWS`] of `v`.
-async fn settled(world: &World, copies: usize) {
+pub async fn settled(world: &World, copies: usize) {
     begin(world, copies).await;
     wait(world, 5).await;
 }
 
 /// Soon every node has so many values of a field in its own copy: nobody is behind, so that it asks no other.
-async fn each_has(world: &World, field: &str, rows: i64) {
+pub async fn each_has(world: &World, field: &str, rows: i64) {
     world.simulation.runtime().sleep(SOON).await;
     assert!((0..NODES).all(|at| node(world, at).cores().lag().behind.is_empty()));
     all_have(world, field, rows, Duration::ZERO).await;
@@ -196,5 +196,23 @@ fn a_node_whose_catalogue_lags_also_deletes_in_groups_it_did_not_know() {
         first.query(0, &format!("DELETE FROM m WHERE time >= {WEEK}")).await.expect("deleted");
         world.disk(2).resume();
         each_has(&world, "v", ROWS).await;
+    });
+}
+
+#[test]
+fn a_node_that_was_away_for_an_hour_of_writes_never_answers_without_them() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        world.kill(2, true);
+        for at in 1..=360 {
+            node(&world, at % 2).write_at(Quorum, 0, &format!("m v=1i {at}")).await.expect("written");
+            wait(&world, 10).await;
+        }
+        world.start(2, 1).await.expect("starts");
+        for _ in 0..20 {
+            all_have(&world, "v", ROWS + 360, Duration::ZERO).await;
+            world.simulation.runtime().sleep(Duration::from_millis(100)).await;
+        }
+        each_has(&world, "v", ROWS + 360).await;
     });
 }

@@ -36,6 +36,9 @@ impl<L: Local> Registrar for Registrars<'_, L> {
         // Who is asked in vain, and since when: its disk may be full, or stand still.
         let mut tried = (self.newest(routed), runtime.monotonic_ns());
         loop {
+            if routed.is_dropped_in(&self.replicas.catalogue()) {
+                return Err(WriteError::shard_dropped());
+            }
             let (registrar, now_ns) = (self.newest(routed), runtime.monotonic_ns());
             if registrar != tried.0 {
                 tried = (registrar, now_ns);

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::wait::Signal;
 
+use crate::meta::Data;
 use crate::write::{Consistency, Routed, WriteError};
 
 /// Batches on their way, and how many owners have each.
@@ -24,19 +25,22 @@ struct Progress {
     open: usize,
     /// Why the first one that refused it did.
     refusal: Option<WriteError>,
+    /// Its shard is gone: whoever took it has not heard of that yet.
+    is_dropped: bool,
 }
 
 impl Progress {
     fn is_met(&self) -> bool {
-        self.taken >= self.wanted
+        !self.is_dropped && self.taken >= self.wanted
     }
 
     fn is_lost(&self) -> bool {
-        self.taken + self.open < self.wanted
+        self.is_dropped || self.taken + self.open < self.wanted
     }
 
     fn error(&self) -> WriteError {
         match &self.refusal {
+            _ if self.is_dropped => WriteError::shard_dropped(),
             // Some have it, or will have.
             _ if self.taken + self.open > 0 => WriteError::Unreached("partial write".to_owned()),
             Some(WriteError::Unreached(reason)) => WriteError::Unreached(format!("write failed: {reason}")),
@@ -51,7 +55,7 @@ impl Round {
     pub fn new(batches: Vec<Routed>, consistency: Consistency) -> Self {
         let progress = batches.iter().map(|routed| {
             let open = routed.shard().serving().count();
-            Progress { wanted: consistency.required(open), taken: 0, open, refusal: None }
+            Progress { wanted: consistency.required(open), taken: 0, open, refusal: None, is_dropped: false }
         });
         let progress = RefCell::new(progress.collect());
         Self { batches, consistency, progress, changed: Signal::new() }
@@ -76,6 +80,17 @@ impl Round {
         self.note(at, node, |progress| {
             progress.refusal.get_or_insert(error);
         });
+    }
+
+    pub fn dropped(&self, at: usize) {
+        self.progress.borrow_mut()[at].is_dropped = true;
+        self.changed.raise();
+    }
+
+    /// Gives up the batches whose shards this catalogue does not have.
+    pub fn follow(&self, catalogue: &Data) {
+        let gone = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(catalogue));
+        gone.for_each(|(at, _)| self.dropped(at));
     }
 
     fn note(&self, at: usize, node: NodeId, answer: impl FnOnce(&mut Progress)) {

@@ -1,0 +1,80 @@
+//! A node hears later than the others of what was decided, and is asked meanwhile.
+
+use std::time::Duration;
+
+use futures_lite::future::zip;
+use tidemark::write::Consistency::{All, One, Quorum};
+
+use crate::cluster::World;
+use crate::copies::simulated;
+use crate::outages::{each_has, node, settled};
+
+const ANEW: &str = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 3";
+
+/// The third node's disk, and so its catalogue, stands still for a moment while this begins.
+async fn beside_a_slow_disk(world: &World, work: impl Future<Output = ()>) {
+    world.disk(2).pause();
+    let resumed = async {
+        world.simulation.runtime().sleep(Duration::from_millis(200)).await;
+        world.disk(2).resume();
+    };
+    zip(work, resumed).await;
+}
+
+#[test]
+fn a_write_goes_where_the_statement_before_it_has_said_on_another_node() {
+    for statement in [ANEW, "CREATE RETENTION POLICY other ON db DURATION INF REPLICATION 3 DEFAULT"] {
+        simulated(async move |world| {
+            settled(&world, 3).await;
+            beside_a_slow_disk(&world, async {
+                node(&world, 0).query(0, statement).await.expect("decided");
+                node(&world, 2).write_at(One, 0, "m v=1i 1").await.expect("written");
+            })
+            .await;
+            each_has(&world, "v", 1).await;
+        });
+    }
+}
+
+#[test]
+fn a_node_that_has_not_heard_of_a_drop_acknowledges_nothing_for_the_dropped_shards() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        let third = node(&world, 2);
+        third.write_at(All, 0, "m v=1i 1").await.expect("written");
+        world.disk(2).pause();
+        node(&world, 0).query(0, ANEW).await.expect("decided");
+        let refused = third.write_at(Quorum, 0, "m v=1i 2").await.expect_err("nobody has kept it");
+        assert_eq!(
+            (refused.status(), refused.to_string().as_str()),
+            (503, "write failed: the shard was dropped")
+        );
+        world.disk(2).resume();
+        third.cores().catch_up().await;
+        third.write_at(Quorum, 0, "m v=1i 2").await.expect("written");
+        each_has(&world, "v", 1).await;
+    });
+}
+
+#[test]
+fn a_node_that_does_not_keep_up_delays_one_statement_and_is_waited_for_again_when_it_does() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        let create_ms = async |name: &str| {
+            let begun_ns = world.simulation.now_ns();
+            node(&world, 0).query(0, &format!("CREATE DATABASE {name}")).await.expect("decided");
+            (world.simulation.now_ns() - begun_ns) / 1_000_000
+        };
+        world.disk(2).pause();
+        assert!(create_ms("a").await < 600);
+        assert!(create_ms("b").await < 50);
+        world.simulation.runtime().sleep(Duration::from_secs(30)).await;
+        world.disk(2).resume();
+        world.simulation.runtime().sleep(Duration::from_secs(3)).await;
+        beside_a_slow_disk(&world, async {
+            create_ms("c").await;
+            assert!(node(&world, 2).cores().view().current().database("c").is_some());
+        })
+        .await;
+    });
+}
