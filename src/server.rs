@@ -34,7 +34,7 @@ use tidemark_net::socket::uring;
 
 use crate::cluster::Access;
 use crate::config::{Config, Effective, socket_address};
-use crate::cores::Mesh;
+use crate::cores::MeshEnd;
 use crate::cores::start::{CatalogueExchange, Checkpoint, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
 use crate::runtime::{glommio, host, settled};
 use crate::time_zone;
@@ -274,7 +274,7 @@ impl Node<'_> {
         let subscriber_tls = tls::of_subscriber(config)?;
         let (wals, hints_folder) = (self.folders.wal_ids(), hints_folder(config, self.folders));
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
-        let parts = Mesh::new(cores).into_ends().into_iter().zip(checkpoints).zip(receivers).zip(sockets);
+        let parts = MeshEnd::of_all(cores).into_iter().zip(checkpoints).zip(receivers).zip(sockets);
         let lives = parts.enumerate().map(|(core, (((end, checkpoint), receiver), sockets))| {
             let (order, orders) = flume::unbounded();
             let setup = CoreSetup {

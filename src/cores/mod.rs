@@ -9,10 +9,12 @@
 //! * A scan is a stream of its own; dropping it ends the work on the other core at its next step. So does dropping a
 //!   question; what changes anything runs to its end.
 
+mod asking;
 mod calls;
 mod cancelled;
 mod clock;
 pub mod counters;
+mod mesh;
 pub mod placement;
 pub mod request;
 mod scans;
@@ -27,12 +29,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::poll_once;
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
-use tidemark_engine::stats::ShardsStats;
-use tidemark_engine::store::{ShardWrite, WriteOutcome};
-use tidemark_engine::together::together;
+use tidemark_engine::index::fields::FieldTypes;
+use tidemark_engine::model::{NodeId, ShardId, Version};
+use tidemark_engine::scan::request::{ScanChunk, ScanRequest};
 use tidemark_engine::{Error, Result};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::uring::Accepted;
@@ -41,6 +40,8 @@ use calls::{Answered, ToItsEnd};
 use cancelled::Cancelled;
 use clock::Clock;
 pub use counters::{CoreStats, CounterValues, Counters};
+pub use mesh::MeshEnd;
+use mesh::SharedGauges;
 pub use request::{
     CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered, SenderCount,
     StatementStats, TaggedStats, Warning,
@@ -50,8 +51,8 @@ pub use serve::contents::ContentNow;
 pub use serve::files::FileRequest;
 pub use under_way::{Debts, GapClocks, Lag, UnderWay};
 
-use crate::meta::{Command, Data, MetaError, Outcome, ShardInfo, View};
-use crate::runtime::{Gauges, LocalFuture, Runtime, host};
+use crate::meta::{Data, ShardInfo, View};
+use crate::runtime::{Gauges, LocalFuture, Runtime};
 
 /// Bytes one core may have in flight to another: a few of the largest usual batches. More only moves the queue.
 const PAIR_BYTES_MAX: u64 = 32 << 20;
@@ -59,9 +60,6 @@ const PAIR_BYTES_MAX: u64 = 32 << 20;
 /// Of questions about the types of fields. A write asks them while it holds bytes of its own kind: with one credit for both,
 /// two cores that are full of each other's writes would wait for each other.
 const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
-
-/// A core that does not answer within this is not well.
-const CORE_ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// Bytes of chunks that travel together: waking another core costs as much as copying this.
 const SCAN_PIECE_BYTES: u64 = 64 << 10;
@@ -130,21 +128,12 @@ struct Inner {
     runtime: Runtime,
     view: View,
     counters: Counters,
-    /// Connections per core.
-    connections: Gauges,
-    quiet_connections: Gauges,
-    /// Changes of what the catalogue would say, per core.
-    schema_changes: Gauges,
-    /// What this core counts its own ones from.
+    gauges: SharedGauges,
+    /// What this core counts its changes of the schema from.
     first_change: u64,
-    /// Queries running per core.
-    queries: Gauges,
     clock: Clock,
     /// The greatest one in the WALs of this core's former run.
     replayed_clock: Cell<u64>,
-    /// The clock when all was there to serve.
-    started: Gauges,
-    ceiling: Gauges,
     under_way: UnderWay,
     lag: RefCell<Rc<Lag>>,
     /// The other cores that had a part in the last scan, if this core had one, too.
@@ -153,96 +142,11 @@ struct Inner {
     node: u64,
 }
 
-/// The ends of all mailboxes, made before the cores start.
-pub struct Mesh {
-    senders: Vec<flume::Sender<Message>>,
-    receivers: Vec<flume::Receiver<Message>>,
-    connections: Gauges,
-    quiet_connections: Gauges,
-    schema_changes: Gauges,
-    queries: Gauges,
-    clocks: Gauges,
-    started: Gauges,
-    ceiling: Gauges,
-}
-
-/// One core's part of the [`Mesh`].
-pub struct MeshEnd {
-    core: usize,
-    senders: Vec<flume::Sender<Message>>,
-    receiver: flume::Receiver<Message>,
-    connections: Gauges,
-    quiet_connections: Gauges,
-    schema_changes: Gauges,
-    queries: Gauges,
-    clocks: Gauges,
-    started: Gauges,
-    ceiling: Gauges,
-}
-
-impl MeshEnd {
-    /// The number of this core.
-    pub fn core(&self) -> usize {
-        self.core
-    }
-
-    /// How many cores there are.
-    pub fn cores(&self) -> usize {
-        self.senders.len()
-    }
-}
-
-impl Mesh {
-    pub fn new(cores: usize) -> Self {
-        // Bounded by the credits of each pair, in bytes.
-        let (senders, receivers) = (0..cores).map(|_| flume::unbounded()).unzip();
-        Self {
-            senders,
-            receivers,
-            connections: Gauges::new(cores),
-            quiet_connections: Gauges::new(cores),
-            schema_changes: Gauges::new(cores),
-            queries: Gauges::new(cores),
-            clocks: Gauges::new(cores),
-            started: Gauges::new(1),
-            ceiling: Gauges::new(1),
-        }
-    }
-
-    /// The part of each core, in order.
-    pub fn into_ends(self) -> Vec<MeshEnd> {
-        let Self {
-            senders,
-            receivers,
-            connections,
-            quiet_connections,
-            schema_changes,
-            queries,
-            clocks,
-            started,
-            ceiling,
-        } = self;
-        let ends = receivers.into_iter().enumerate().map(|(core, receiver)| MeshEnd {
-            core,
-            senders: senders.clone(),
-            receiver,
-            connections: connections.clone(),
-            quiet_connections: quiet_connections.clone(),
-            schema_changes: schema_changes.clone(),
-            queries: queries.clone(),
-            clocks: clocks.clone(),
-            started: started.clone(),
-            ceiling: ceiling.clone(),
-        });
-        ends.collect()
-    }
-}
-
 impl Cores {
     fn new(end: &MeshEnd, runtime: Runtime, view: View, node: u64, write_timeout: Duration) -> Self {
         // The sum over all cores stays far from the end of the numbers.
         let first_change = runtime.random() >> 16;
-        end.schema_changes.set(end.core, first_change);
+        end.gauges.schema_changes.set(end.core, first_change);
         let (wall_ns, monotonic_ns) = (runtime.wall_ns(), runtime.monotonic_ns());
         let inner = Inner {
             this: end.core,
@@ -253,15 +157,10 @@ impl Cores {
             runtime,
             view,
             counters: Counters::default(),
-            connections: end.connections.clone(),
-            quiet_connections: end.quiet_connections.clone(),
-            schema_changes: end.schema_changes.clone(),
+            gauges: end.gauges.clone(),
             first_change,
-            queries: end.queries.clone(),
-            clock: Clock::new(end.clocks.clone(), end.core, node, wall_ns, monotonic_ns),
+            clock: Clock::new(end.gauges.clocks.clone(), end.core, node, wall_ns, monotonic_ns),
             replayed_clock: Cell::default(),
-            started: end.started.clone(),
-            ceiling: end.ceiling.clone(),
             under_way: UnderWay::default(),
             lag: RefCell::default(),
             scanned_with: RefCell::default(),
@@ -289,27 +188,27 @@ impl Cores {
     }
 
     pub fn connections(&self) -> &Gauges {
-        &self.0.connections
+        &self.0.gauges.connections
     }
 
     /// Those of them that ask nothing at the moment, as each core last saw.
     pub fn quiet_connections(&self) -> &Gauges {
-        &self.0.quiet_connections
+        &self.0.gauges.quiet_connections
     }
 
     /// A number that grows with every change of series, fields or tag keys on any core that was acknowledged. Other nodes know it
     /// too, so that no two runs count from the same one.
     pub fn schema_changes(&self) -> u64 {
-        self.0.schema_changes.sum()
+        self.0.gauges.schema_changes.sum()
     }
 
     fn note_schema_changes(&self, changes: u64) {
-        self.0.schema_changes.set(self.0.this, self.0.first_change + changes);
+        self.0.gauges.schema_changes.set(self.0.this, self.0.first_change + changes);
     }
 
     /// Queries running on each core.
     pub fn query_counts(&self) -> &Gauges {
-        &self.0.queries
+        &self.0.gauges.queries
     }
 
     /// This core's copy of the catalogue.
@@ -334,7 +233,7 @@ impl Cores {
 
     /// All that is given a version from now on belongs to this run. Said by one core for all.
     pub fn note_start(&self) {
-        self.0.started.set(0, self.version().0);
+        self.0.gauges.started.set(0, self.version().0);
     }
 
     /// When the former run last wrote anything on this core.
@@ -344,16 +243,16 @@ impl Cores {
 
     /// What has a greater clock was not before this start.
     pub fn started(&self) -> u64 {
-        self.0.started.max()
+        self.0.gauges.started.max()
     }
 
     /// The clock that this node has on disk, ahead of the present one: see `cluster/clock.rs`.
     pub fn ceiling(&self) -> u64 {
-        self.0.ceiling.max()
+        self.0.gauges.ceiling.max()
     }
 
     pub fn set_ceiling(&self, clock: u64) {
-        self.0.ceiling.set(0, clock);
+        self.0.gauges.ceiling.set(0, clock);
     }
 
     /// Where is noted what gets a version here and goes to other nodes, too.
@@ -415,224 +314,9 @@ impl Cores {
         })
     }
 
-    /// Writes batches whose shards are owned by `core`; durable when it answers.
-    pub async fn write(&self, core: usize, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
-        match self.call(core, CoreRequest::Write { writes }).await? {
-            CoreReply::Written(outcomes) => outcomes,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// The types that hold for fields of a group, decided by its registrar.
-    pub async fn register_fields(
-        &self,
-        group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>> {
-        let core = placement::registrar_of(group, self.count());
-        match self.call(core, CoreRequest::RegisterFields { group, asked }).await? {
-            CoreReply::Fields(fields) => fields,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Those of these fields that this node knows, with their types.
-    pub async fn known_fields(
-        &self,
-        group: ShardGroupId,
-        asked: Vec<FieldDefinition>,
-    ) -> Result<Vec<FieldDefinition>> {
-        let core = placement::registrar_of(group, self.count());
-        match self.call(core, CoreRequest::KnownFields { group, asked }).await? {
-            CoreReply::Fields(fields) => fields,
-            _ => Err(mismatch()),
-        }
-    }
-
     /// This core's copy of field types, to check batches by that leave the node. `None` while it starts.
     pub fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         Some(self.0.local.get()?.field_types())
-    }
-
-    pub async fn catalog(&self, core: usize, request: CatalogRequest) -> Result<CatalogReply> {
-        match self.call(core, CoreRequest::Catalog(request)).await? {
-            CoreReply::Catalog(reply) => reply,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// What a core owes the nodes; `None`: it does not know yet.
-    pub async fn debts(&self, core: usize) -> Result<Option<Debts>> {
-        match self.call(core, CoreRequest::Debts).await? {
-            CoreReply::Debts(debts) => Ok(debts),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Files of shards: what is asked and answered is told in [`FileRequest`].
-    pub async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
-        match self.call(core, CoreRequest::File(request)).await? {
-            CoreReply::File(answer) => answer,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Has a core keep for all owners what it took from a node since a clock; how many writes.
-    pub async fn hand_on(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
-        match self.call(core, CoreRequest::HandOn { from, since }).await? {
-            CoreReply::HandedOn(count) => count,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// A request that is answered by "done".
-    pub async fn ask(&self, core: usize, request: CoreRequest) -> Result<()> {
-        match self.call(core, request).await? {
-            CoreReply::Done(done) => done,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Tells all other cores the same, and waits until they have done it. One that is gone ends the process.
-    pub async fn ask_others(&self, request: impl Fn() -> CoreRequest) {
-        let others = (0..self.count()).filter(|&core| core != self.this());
-        let _ = together(others.map(|core| self.ask(core, request())).collect()).await;
-    }
-
-    pub async fn stats(&self, core: usize) -> Result<CoreStats> {
-        match self.call(core, CoreRequest::Stats).await? {
-            CoreReply::Stats(stats) => Ok(*stats),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// The queries that run on a core.
-    pub async fn queries(&self, core: usize) -> Result<Vec<QueryInfo>> {
-        match self.call(core, CoreRequest::Queries).await? {
-            CoreReply::Queries(queries) => Ok(queries),
-            _ => Err(mismatch()),
-        }
-    }
-
-    pub async fn kill_query(&self, core: usize, id: u64) -> Result<KillOutcome> {
-        match self.call(core, CoreRequest::KillQuery { id }).await? {
-            CoreReply::Killed(outcome) => Ok(outcome),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Gives a core newer watches for late points; what was noted for its former ones.
-    pub async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
-        match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
-            CoreReply::Late(marks) => Ok(marks),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Has continuous queries run as if it were `time`; empty names are all.
-    pub async fn run_continuous_queries(
-        &self,
-        database: String,
-        name: String,
-        time: i64,
-    ) -> Result<Result<(), String>> {
-        match self.call(0, CoreRequest::RunContinuousQueries { database, name, time }).await? {
-            CoreReply::Ran(ran) => Ok(ran),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Begins or ends counting requests by sender on a core; the counts so far.
-    pub async fn count_senders(&self, core: usize, begin: bool) -> Result<Vec<SenderCount>> {
-        match self.call(core, CoreRequest::CountSenders(begin)).await? {
-            CoreReply::Senders(counts) => Ok(counts),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// A core's numbers that have tags.
-    pub async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
-        match self.call(core, CoreRequest::TaggedStats).await? {
-            CoreReply::Tagged(stats) => Ok(stats),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// What statements cost that were asked of a core.
-    pub async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
-        match self.call(core, CoreRequest::StatementStats).await? {
-            CoreReply::Statements(stats) => Ok(stats),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// What the node remembers of its last hour.
-    pub async fn remembered(&self, since_ms: i64) -> Result<Remembered> {
-        match self.call(0, CoreRequest::Remembered { since_ms }).await? {
-            CoreReply::Remembered(remembered) => Ok(*remembered),
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// The node's refused lines for a database, or all: the newest first.
-    pub async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
-        match self.call(0, CoreRequest::Rejects { database }).await? {
-            CoreReply::Rejects(rejects) => rejects,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// What keeps this node from writing: a sentence of the process, and one per core.
-    pub async fn troubles(&self) -> Vec<String> {
-        let checks = (0..self.count()).map(|core| async move {
-            let asked = self.ask(core, CoreRequest::CheckWritable);
-            match self.runtime().timeout(CORE_ANSWER_MAX, asked).await {
-                Some(Ok(())) => None,
-                Some(Err(error)) => Some(format!("core {core}: {error}")),
-                None => Some(format!("core {core} does not answer")),
-            }
-        });
-        let of_cores = together(checks.collect()).await.into_iter().flatten();
-        host::short_of_files().into_iter().chain(of_cores).collect()
-    }
-
-    /// What these shards of a core hold.
-    pub async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
-        match self.call(core, CoreRequest::ShardStats(shards)).await? {
-            CoreReply::Shards(stats) => stats,
-            _ => Err(mismatch()),
-        }
-    }
-
-    /// Has the catalogue changed. When it answers, every core of this node has the new state.
-    pub async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
-        match self.call(0, CoreRequest::Propose(command)).await {
-            Ok(CoreReply::Proposed(outcome)) => outcome,
-            Ok(_) => Err(MetaError::Unavailable(mismatch().to_string())),
-            Err(error) => Err(MetaError::Unavailable(error.to_string())),
-        }
-    }
-
-    /// The node that decides about the catalogue, as far as this one knows. It also does what one node does for all.
-    pub async fn leader(&self) -> Option<NodeId> {
-        match self.call(0, CoreRequest::Leader).await {
-            Ok(CoreReply::Leader(leader)) => leader,
-            _ => None,
-        }
-    }
-
-    /// Whether this node does what one node does for all.
-    pub async fn leads(&self) -> bool {
-        self.leader().await == Some(NodeId(self.node()))
-    }
-
-    /// Before anybody is told that something does not exist: waits until this node has the catalogue that the leader has now, for
-    /// a second at most. On a node that is the whole cluster it has.
-    pub async fn catch_up(&self) {
-        if self.view().current().nodes.len() > 1 {
-            // Without an answer what is known here has to do.
-            let _ = self.ask(0, CoreRequest::CatchUp).await;
-        }
     }
 
     /// Wakes the cores that the last scan asked beside this one: a question has come whose text is still to be read, and who
@@ -702,10 +386,6 @@ impl Cores {
         let held = data.shards_of(NodeId(self.node()));
         held.map(|(_, shard, owner)| (shard.id, placement::core_of(owner.slot, self.count()))).collect()
     }
-}
-
-fn mismatch() -> Error {
-    Error::Invalid("BUG: a core answered another question".to_owned())
 }
 
 #[cfg(test)]

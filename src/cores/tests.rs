@@ -3,10 +3,13 @@ use std::future::pending;
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
+use tidemark_engine::model::ShardGroupId;
+use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::{EntryKind, ForeignEntry};
 
 use super::calls::tests::Tasks;
 use super::*;
+use crate::meta::Command;
 
 /// A core that works on each request until it is told to end.
 struct Slow {
@@ -44,7 +47,7 @@ impl Local for Slow {
 
 /// Core 0 of two, and the mailbox of the other.
 fn first_of_two(tasks: &Rc<Tasks>) -> (Cores, flume::Receiver<Message>) {
-    let mut ends = Mesh::new(2).into_ends();
+    let mut ends = MeshEnd::of_all(2);
     let other = ends.pop().expect("two cores").receiver;
     let runtime = Runtime::new(Rc::clone(tasks) as _);
     (Cores::new(&ends[0], runtime, View::default(), 1, Duration::from_secs(10)), other)

@@ -12,8 +12,8 @@ use tidemark::config::{Config, Effective};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{CatalogueExchange, Core, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
 use tidemark::cores::{
-    CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, Mesh, QueryInfo,
-    Reject, Remembered, SenderCount, StatementStats, TaggedStats,
+    CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, MeshEnd,
+    QueryInfo, Reject, Remembered, SenderCount, StatementStats, TaggedStats,
 };
 use tidemark::influxql::{Parameters, parse_query};
 use tidemark::line_protocol::Precision;
@@ -199,7 +199,7 @@ impl Node {
         let listener = place.map(|place| place.network.listen(place.address));
         let secret = Some(Secret::new(b"the secret of all simulated nodes"));
         let access = Access { secret, ..Access::default() };
-        let parts = Mesh::new(count).into_ends().into_iter().zip(checkpoints).zip(receivers).enumerate();
+        let parts = MeshEnd::of_all(count).into_iter().zip(checkpoints).zip(receivers).enumerate();
         for (core, ((end, checkpoint), receiver)) in parts {
             let setup = CoreSetup {
                 end,
