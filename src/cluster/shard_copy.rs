@@ -9,7 +9,7 @@
 //! 6. The catalogue says that it serves. An owner whose place it takes leaves: when nobody writes to it or asks it any more, it removes what
 //!    it has.
 //!
-//! Whatever breaks off is begun anew with the shard. An owner that lacks writes fetches them in the same way, as a file with all that was
+//! A copy goes on after a cut ([`next_piece`]), or is begun anew. An owner that lacks writes fetches them in the same way, as a file with all that was
 //! written between the first and the last of them ([`fetch_newer`]).
 //!
 //! [`Call::Files`]: asked varint shard, varint group, and
@@ -42,14 +42,18 @@ use crate::cores::{CoreRequest, Cores, FileRequest};
 use crate::meta::apply::moves;
 use crate::meta::apply::owners::wants_owners;
 use crate::meta::{Command, Data, Leader, MetaStore, OwnerState};
+use crate::runtime::Runtime;
 
 /// Bytes fetched at once, and the pause behind them: clients go first.
 const PIECE_BYTES: u64 = 1 << 20;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// After a piece that did not come, and how often it is asked for.
+/// After a piece that did not come.
 const PIECE_AGAIN: Duration = Duration::from_millis(500);
-const PIECE_TRIES: u32 = 20;
+
+/// How long it is asked for again: an owner that is heard at least so long, and none for longer than it keeps the files.
+const PATIENCE_MIN_NS: u64 = 10_000_000_000;
+const PATIENCE_MAX_NS: u64 = 240_000_000_000;
 
 /// The other node may have to write a large cache first.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
@@ -367,19 +371,6 @@ impl OtherOwner<'_> {
         answer.map_err(|failure| failure.to_string())
     }
 
-    /// Asks for a piece again while the road to the other owner is broken, until it counts as away: it keeps the files for some minutes.
-    async fn piece(&self, (file, offset, length): (u64, u64, u64)) -> Result<Vec<u8>, String> {
-        for _ in 0..PIECE_TRIES {
-            match ask(self.nodes, self.node, self.shard, Wanted::Piece(file, offset, length)).await {
-                Err(Failure::Away(_)) if self.nodes.state(self.node) != NodeState::Silent => {
-                    self.cores.runtime().sleep(PIECE_AGAIN).await;
-                }
-                answer => return answer.map_err(|failure| failure.to_string()),
-            }
-        }
-        Err(format!("node {} does not answer", self.node))
-    }
-
     /// Fetches all files that a manifest names; how many bytes.
     pub async fn fetch_files(&self, manifest: &[u8]) -> Result<u64, String> {
         let (shard, mut fetched) = (self.shard, 0);
@@ -391,11 +382,18 @@ impl OtherOwner<'_> {
         if whole::<u64>(&room).is_ok_and(|free| free / 2 < listed.files.iter().map(|file| file.bytes).sum()) {
             return Err("the disk has too little room".to_owned());
         }
+        let runtime = self.cores.runtime();
+        let (begun_ns, is_heard) =
+            (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Silent);
         for file in &listed.files {
             let mut offset = 0;
             while offset < file.bytes {
                 let length = PIECE_BYTES.min(file.bytes - offset);
-                let mut bytes = self.piece((file.id, offset, length)).await?;
+                let piece =
+                    async || ask(self.nodes, self.node, shard, Wanted::Piece(file.id, offset, length)).await;
+                let mut bytes = next_piece(runtime, begun_ns, is_heard, piece)
+                    .await
+                    .map_err(|failure| failure.to_string())?;
                 if bytes.len() as u64 != length {
                     return Err(format!("node {} gave {} bytes of {length}", self.node, bytes.len()));
                 }
@@ -403,7 +401,7 @@ impl OtherOwner<'_> {
                 let request = FileRequest::Put { shard, name: file.id, offset, bytes };
                 self.cores.file(self.core, request).await.map_err(told)?;
                 offset += length;
-                self.cores.runtime().sleep(PAUSE).await;
+                runtime.sleep(PAUSE).await;
             }
             fetched += file.bytes;
         }
@@ -411,9 +409,54 @@ impl OtherOwner<'_> {
     }
 }
 
+/// Asks for a piece again while the road to the other owner is broken: for as long as the copy has taken so far, which is what it
+/// costs to begin anew.
+async fn next_piece(
+    runtime: &Runtime,
+    begun_ns: u64,
+    is_heard: impl Fn() -> bool,
+    ask: impl AsyncFn() -> Result<Vec<u8>, Failure>,
+) -> Result<Vec<u8>, Failure> {
+    let asked_ns = runtime.monotonic_ns();
+    let is_patient = || {
+        let least_ns = if is_heard() { PATIENCE_MIN_NS } else { 0 };
+        runtime.monotonic_ns() - asked_ns < (asked_ns - begun_ns).clamp(least_ns, PATIENCE_MAX_NS)
+    };
+    loop {
+        match ask().await {
+            Err(Failure::Away(_)) if is_patient() => runtime.sleep(PIECE_AGAIN).await,
+            answer => return answer,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(feature = "sim")]
+    #[test]
+    fn a_long_copy_waits_through_a_cut_and_a_short_one_is_begun_anew() {
+        let goes_on = |copied_s, cut_s: u64, is_heard| {
+            let simulation = crate::runtime::sim::Simulation::new(1);
+            let runtime = simulation.runtime();
+            simulation.block_on(async move {
+                let begun_ns = runtime.monotonic_ns();
+                runtime.sleep(Duration::from_secs(copied_s)).await;
+                let healed_ms = runtime.monotonic_ms() + cut_s * 1_000;
+                let piece = async || {
+                    (runtime.monotonic_ms() >= healed_ms)
+                        .then(Vec::new)
+                        .ok_or(Failure::Away("cut".to_owned()))
+                };
+                next_piece(&runtime, begun_ns, || is_heard, piece).await.is_ok()
+            })
+        };
+        assert!(goes_on(600, 120, false));
+        assert!(!goes_on(600, 300, false), "the files are not kept for so long");
+        assert!(!goes_on(1, 5, false), "another owner may be there");
+        assert!(goes_on(1, 5, true));
+    }
 
     #[test]
     fn shards_that_get_owners_together_are_waited_for_once() {
