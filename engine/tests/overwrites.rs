@@ -7,7 +7,7 @@ mod support;
 
 use std::collections::BTreeMap;
 
-use futures_lite::future::block_on;
+use futures_lite::future::{block_on, zip};
 use proptest::prelude::*;
 use support::{
     Model, Point, SECOND, batch_of, field_type, open, options, run, settle, shard_of, shards, tidy, write_to,
@@ -327,6 +327,31 @@ fn a_copy_of_a_shard_outlives_a_power_cut_right_after_it_came() {
     }
     let back = block_on(open(&disk.crash(), peers())).expect("opens");
     assert_eq!(tidy(run(&back, scan(&back, false, 0)).expect("reads")), tidy(model));
+}
+
+#[test]
+fn a_copy_that_is_made_beside_writes_has_all_that_it_calls_settled() {
+    let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] };
+    let (disk, shard, now) = (SimDisk::new(1), shard_of(&point(0)), SECOND);
+    let owner = block_on(open(&disk, peers())).expect("opens");
+    let write = async |at: u64| {
+        deliver(&owner, &Event::Write(vec![point(at as i64)]), (at, 1), now).await.expect("taken");
+        owner.set_mark(at + 1);
+    };
+    run(&owner, write(1));
+    disk.slow(5);
+    let writes = async {
+        for at in 2..100 {
+            write(at).await;
+        }
+    };
+    let listed = run(&owner, zip(owner.begin_outgoing(shard, now), writes)).0.expect("lists");
+    let joining = block_on(open(&SimDisk::new(2), peers())).expect("opens");
+    let manifest = bring(&owner, &joining, shard, &listed, now);
+    run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("taken");
+    let mut settled = Model::new();
+    write_to(&mut settled, &(1..manifest.settled.0 as i64).map(point).collect::<Vec<_>>());
+    assert_eq!(tidy(run(&joining, scan(&joining, false, 0)).expect("reads")), tidy(settled));
 }
 
 #[test]

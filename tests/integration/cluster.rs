@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use crate::kill::seed;
 use crate::oracle::Random;
-use crate::support::{Load, Node, free_port, load, wait_until};
+use crate::support::{Client, Load, Node, free_port, load, wait_until};
 
 const COUNT: &str = "SELECT count(v), sum(u) FROM m";
+
+/// The span of a shard group, seconds.
+const WEEK: u64 = 7 * 86_400;
 
 pub fn three_nodes() -> [Node; 3] {
     let first = Node::start_member("");
@@ -17,10 +20,12 @@ pub fn three_nodes() -> [Node; 3] {
 }
 
 fn have_caught_up(nodes: &[Node; 3]) {
-    for node in nodes {
-        let is_whole = || node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6;
-        wait_until("all have caught up", is_whole);
-    }
+    wait_until("all have caught up", || are_up(nodes));
+}
+
+/// Whether no node knows of one that lacks anything: each answers from its own copies.
+pub fn are_up(nodes: &[Node; 3]) -> bool {
+    nodes.iter().all(|node| node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6)
 }
 
 /// Points of twenty series, so that all shards have some.
@@ -174,6 +179,28 @@ fn a_statement_on_one_node_holds_on_the_next_and_survives_its_leader() {
 }
 
 #[test]
+fn a_listener_writes_at_the_level_of_its_configuration() {
+    let ports = [("quorum", free_port()), ("all", free_port())];
+    let [mut first, second, mut third] = three_nodes();
+    first.client().query("", "CREATE DATABASE d WITH REPLICATION 3");
+    first.stop();
+    for (level, port) in ports {
+        first.configuration += &format!(
+            "\n[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"d\"\nconsistency-level = \"{level}\""
+        );
+    }
+    first.start_again();
+    let put = |(_, port): (&str, u16)| {
+        let point = br#"{"metric":"m","timestamp":1500000000,"value":2,"tags":{"h":"a"}}"#;
+        Client { address: format!("127.0.0.1:{port}") }.request("POST", "/api/put", &[], point).status
+    };
+    wait_until("all take it", || ports.map(put) == [204, 204]);
+    third.kill();
+    assert_eq!(ports.map(put), [204, 503]);
+    second.client().query_until("d", "SELECT value FROM m", ",2]]");
+}
+
+#[test]
 fn a_node_that_joins_without_a_port_for_the_others_does_not_start() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = taken.local_addr().expect("a local address").to_string();
@@ -202,6 +229,62 @@ fn two_of_three_go_on_after_all_were_killed_and_one_may_have_moved() {
     all_have(&[&nodes[0], &nodes[2]], 4_000);
     nodes[1].start_again();
     all_have(&[&nodes[1]], 4_000);
+}
+
+#[test]
+fn nodes_find_each_other_when_all_of_them_have_new_addresses() {
+    let mut nodes = three_nodes();
+    nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 1");
+    assert_eq!(write(&nodes[2], "all", &lines(0)), 204);
+    // All of them vote by then.
+    std::thread::sleep(Duration::from_secs(3));
+    for node in &mut nodes {
+        node.kill();
+        node.bind_address = format!("127.0.0.1:{}", free_port());
+    }
+    let members = nodes.each_ref().map(|node| node.bind_address.as_str()).join(",");
+    for node in &mut nodes {
+        node.join_at(&members);
+        node.start_again();
+    }
+    have_caught_up(&nodes);
+    assert_eq!(write(&nodes[1], "all", &lines(WEEK)), 204);
+    all_have(&nodes.each_ref(), 4_000);
+}
+
+/// It is an upgrade where `TIDEMARK_BINARY` names an earlier release.
+#[test]
+fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
+    let mut nodes = three_nodes();
+    nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 3");
+    // All of them vote by then.
+    std::thread::sleep(Duration::from_secs(3));
+    let mut batches = 0;
+    for at in 0..3 {
+        let others = [1, 2].map(|next| nodes[(at + next) % 3].client());
+        std::thread::scope(|scope| {
+            let restart = scope.spawn(|| {
+                nodes[at].stop();
+                nodes[at].upgrade();
+                std::thread::sleep(Duration::from_millis(500));
+                nodes[at].start_again();
+                have_caught_up(&nodes);
+            });
+            for client in others.iter().cycle().take_while(|_| !restart.is_finished()) {
+                // Every fourth begins a group.
+                let reply = client.write("db=d&precision=s&consistency=quorum", &lines(batches * WEEK / 4));
+                assert_eq!(reply.status, 204, "node {} restarts: {}", at + 1, reply.body);
+                batches += 1;
+                let answer = client.query("d", COUNT);
+                assert!(!answer.contains("error"), "node {} restarts: {answer}", at + 1);
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        });
+    }
+    let points = format!(",{},", batches * 2_000);
+    for node in &nodes {
+        wait_until("it has every point", || node.client().query("d", COUNT).contains(&points));
+    }
 }
 
 #[test]

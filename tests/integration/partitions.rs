@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::cluster::are_up;
 use crate::kill::{configuration, seed};
 use crate::oracle::Random;
 use crate::oracle::random::number;
@@ -80,12 +81,16 @@ fn nothing_acknowledged_at_quorum_is_lost_when_the_network_parts() {
         let healed = Instant::now();
         let when = format!("run {run} of seed {seed}: {}", faults.join("; "));
         loop {
+            let are_own = are_up(&nodes);
             let stored: Vec<_> = clients.iter().map(load::read_all).collect();
-            if stored.iter().all(|one| *one == stored[0]) {
+            if are_own && stored.iter().all(|one| *one == stored[0]) {
                 break;
             }
             let counts: Vec<_> = stored.iter().map(|one| one.len()).collect();
-            assert!(healed.elapsed() < EQUAL_WITHIN, "{when}: copies differ, points: {counts:?}");
+            assert!(
+                healed.elapsed() < EQUAL_WITHIN,
+                "{when}: copies differ or are behind, points: {counts:?}"
+            );
             std::thread::sleep(Duration::from_millis(200));
         }
         println!("{when}; {} batches, equal after {:?}", load.acknowledged(), healed.elapsed());

@@ -429,3 +429,26 @@ fn a_leader_with_a_slow_disk_does_not_deny_what_others_were_told() {
         world.net.nodes.borrow_mut().clear();
     });
 }
+
+#[test]
+fn the_only_voter_tells_nobody_of_a_term_that_is_not_on_its_disk() {
+    let simulation = Simulation::new(10);
+    let doors = simulation.clone();
+    simulation.block_on(async move {
+        let world = settled(&doors, 2).await;
+        world.stop(NodeId(1), true);
+        world.start(NodeId(1)).await;
+        let [own, learners] = [1, 2].map(|node| world.disks.borrow()[&NodeId(node)].clone());
+        own.pause();
+        let before = learners.changes();
+        let voter = world.node(NodeId(1)).expect("it is up");
+        let mut decided = std::pin::pin!(voter.propose(marked("decided")));
+        assert!(world.runtime().timeout(Duration::from_secs(1), &mut decided).await.is_none());
+        assert_eq!(learners.changes(), before);
+        own.resume();
+        assert!(decided.await.outcome.is_ok());
+        world.runtime().sleep(Duration::from_secs(1)).await;
+        assert!(learners.changes() > before);
+        world.net.nodes.borrow_mut().clear();
+    });
+}

@@ -113,9 +113,9 @@ impl Node {
 
     /// The same of one that is to join a member, with this port for other nodes.
     pub fn refusal_to_join(bind_address: &str, member: &str) -> String {
-        let (mut node, member) = (Self::stopped(""), member.to_owned());
+        let mut node = Self::stopped("");
         node.bind_address = bind_address.to_owned();
-        node.prepare = Box::new(move |command| _ = command.env("TIDEMARK_JOIN", &member));
+        node.join_at(member);
         node.refused()
     }
 
@@ -143,6 +143,17 @@ impl Node {
 
     pub fn client(&self) -> Client {
         Client { address: format!("{}:{}", self.host, self.port) }
+    }
+
+    /// The next start is of the server that was built with the tests, also where `TIDEMARK_BINARY` names another one.
+    pub fn upgrade(&mut self) {
+        self.binary = env!("CARGO_BIN_EXE_tidemarkd").into();
+    }
+
+    /// The next start looks for the cluster at these addresses.
+    pub fn join_at(&mut self, members: &str) {
+        let members = members.to_owned();
+        self.prepare = Box::new(move |command| _ = command.env("TIDEMARK_JOIN", &members));
     }
 
     /// Starts the stopped node on the same folder.
