@@ -1,7 +1,6 @@
 //! Waiting inside one core: a signal that wakes whoever waits for it, and a gate one task passes at a time.
 //!
-//! Both are plain single-threaded state; they know no executor. A dropped waiter leaves nothing behind but a spare
-//! wake-up.
+//! Both are plain single-threaded state; they know no executor. A dropped waiter leaves nothing behind.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -15,7 +14,37 @@ pub struct Signal(Rc<SignalState>);
 #[derive(Debug, Default)]
 struct SignalState {
     raised: Cell<u64>,
-    waiting: RefCell<Vec<Waker>>,
+    /// In the order of their numbers.
+    waiting: RefCell<Vec<(u64, Waker)>>,
+    next: Cell<u64>,
+}
+
+/// A place among those who wait, until it is dropped: a waker keeps the memory of its whole task.
+struct Waiter<'a> {
+    state: &'a SignalState,
+    number: u64,
+}
+
+impl Waiter<'_> {
+    fn position(&self) -> Result<usize, usize> {
+        self.state.waiting.borrow().binary_search_by_key(&self.number, |(number, _)| *number)
+    }
+
+    fn wake_by(&self, waker: &Waker) {
+        match self.position() {
+            Ok(at) => self.state.waiting.borrow_mut()[at].1.clone_from(waker),
+            Err(at) => self.state.waiting.borrow_mut().insert(at, (self.number, waker.clone())),
+        }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        if let Ok(at) = self.position() {
+            // Dropped after the list is free again: it may be the last of a task that waits here, too.
+            let _waker = self.state.waiting.borrow_mut().remove(at);
+        }
+    }
 }
 
 impl Signal {
@@ -27,7 +56,7 @@ impl Signal {
     pub fn raise(&self) {
         self.0.raised.set(self.0.raised.get() + 1);
         let waiting = self.0.waiting.take();
-        for waker in waiting {
+        for (_, waker) in waiting {
             waker.wake();
         }
     }
@@ -39,14 +68,12 @@ impl Signal {
 
     /// Waits until it has been raised more than `seen` times.
     pub async fn after(&self, seen: u64) {
+        let waiter = Waiter { state: &self.0, number: self.0.next.replace(self.0.next.get() + 1) };
         poll_fn(|context| {
             if self.0.raised.get() > seen {
                 return Poll::Ready(());
             }
-            let mut waiting = self.0.waiting.borrow_mut();
-            if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
-                waiting.push(context.waker().clone());
-            }
+            waiter.wake_by(context.waker());
             Poll::Pending
         })
         .await;
@@ -107,6 +134,18 @@ mod tests {
         assert!(block_on(poll_once(&mut second)).is_none());
         drop(inside);
         assert!(block_on(poll_once(&mut second)).is_some());
+    }
+
+    #[test]
+    fn who_gives_up_is_forgotten_and_who_waits_beside_it_in_the_same_task_is_not() {
+        let signal = Signal::new();
+        let mut patient = Box::pin(signal.after(0));
+        for _ in 0..3 {
+            assert!(block_on(poll_once(zip(signal.after(0), &mut patient))).is_none());
+            assert_eq!(signal.0.waiting.borrow().len(), 1);
+        }
+        drop(patient);
+        assert!(signal.0.waiting.borrow().is_empty());
     }
 
     #[test]

@@ -5,13 +5,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
+use tidemark_engine::wait::Signal;
 use tidemark_net::Error;
 use tidemark_net::mux::handshake::Lane;
 use tidemark_net::rpc::client::Client;
@@ -50,7 +49,7 @@ pub struct Peer {
 impl Peer {
     pub fn new(node: NodeId, greeter: &Greeter, addresses: &Addresses) -> Self {
         let link = |lane| {
-            let (state, is_dialling, is_refused, failures, waiting, idle_since_ms) = Default::default();
+            let (state, is_dialling, is_refused, failures, changed, idle_since_ms) = Default::default();
             let (greeter, addresses) = (greeter.clone(), Rc::clone(addresses));
             Rc::new(Link {
                 greeter,
@@ -61,7 +60,7 @@ impl Peer {
                 is_dialling,
                 is_refused,
                 failures,
-                waiting,
+                changed,
                 idle_since_ms,
             })
         };
@@ -173,7 +172,7 @@ pub struct Link {
     is_refused: Cell<bool>,
     /// Attempts since there was a connection.
     failures: Cell<u32>,
-    waiting: RefCell<Vec<Waker>>,
+    changed: Signal,
     idle_since_ms: Cell<Option<u64>>,
 }
 
@@ -194,20 +193,17 @@ enum State {
 impl Link {
     /// The connection, opened if there is none. The error: the last attempt failed.
     pub async fn client(self: &Rc<Self>) -> Result<Rc<Client>, String> {
-        poll_fn(|cx| {
+        loop {
             if self.open_client().is_none() && !matches!(&*self.state.borrow(), State::Failing(_)) {
                 self.open();
             }
             match &*self.state.borrow() {
-                State::Open(client) => Poll::Ready(Ok(Rc::clone(client))),
-                State::Failing(why) => Poll::Ready(Err(why.clone())),
-                State::Idle | State::Dialling { .. } => {
-                    self.waiting.borrow_mut().push(cx.waker().clone());
-                    Poll::Pending
-                }
+                State::Open(client) => return Ok(Rc::clone(client)),
+                State::Failing(why) => return Err(why.clone()),
+                State::Idle | State::Dialling { .. } => {}
             }
-        })
-        .await
+            self.changed.after(self.changed.count()).await;
+        }
     }
 
     pub fn is_refused(&self) -> bool {
@@ -240,7 +236,7 @@ impl Link {
     fn set(&self, state: State) {
         // A connection that ends here may wake who looks at the state.
         drop(self.state.replace(state));
-        self.waiting.take().into_iter().for_each(Waker::wake);
+        self.changed.raise();
     }
 
     /// From an attempt to the end of the connection.

@@ -5,10 +5,10 @@
 //! sees its effect on every connection.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
+
+use tidemark_engine::wait::Signal;
 
 use super::data::Data;
 
@@ -16,13 +16,12 @@ use super::data::Data;
 #[derive(Clone, Default)]
 pub struct View {
     data: Rc<RefCell<Arc<Data>>>,
-    /// Who waits for a newer state.
-    waiting: Rc<RefCell<Vec<Waker>>>,
+    installed: Signal,
 }
 
 impl View {
     pub fn new(data: Arc<Data>) -> Self {
-        Self { data: Rc::new(RefCell::new(data)), waiting: Rc::default() }
+        Self { data: Rc::new(RefCell::new(data)), installed: Signal::new() }
     }
 
     /// The state now. Keep it for one request, not longer.
@@ -35,20 +34,13 @@ impl View {
         let mut current = self.data.borrow_mut();
         if data.index >= current.index {
             *current = data;
-            self.waiting.take().into_iter().for_each(Waker::wake);
+            self.installed.raise();
         }
     }
 
     /// Waits for the state with this index, or a newer one.
     pub async fn reached(&self, index: u64) {
-        poll_fn(|context| {
-            if self.data.borrow().index >= index {
-                return Poll::Ready(());
-            }
-            self.waiting.borrow_mut().push(context.waker().clone());
-            Poll::Pending
-        })
-        .await;
+        self.installed.until(|| self.data.borrow().index >= index).await;
     }
 }
 
