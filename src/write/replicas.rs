@@ -220,9 +220,10 @@ impl<L: Local> Replicas<L> {
         }
         let _ = others.runtime.timeout(others.write_timeout, others.hints.room()).await;
         let (version, catalogue) = (self.local.version(), self.local.catalogue());
+        let mut all_exist = true;
         for routed in &mut sent {
             // A body may have taken long to come, and its shards have new owners meanwhile.
-            routed.follow(&catalogue);
+            all_exist &= routed.follow(&catalogue);
             routed.write.batch.set_version(version);
         }
         let round = Rc::new(Round::new(sent, consistency));
@@ -238,7 +239,10 @@ impl<L: Local> Replicas<L> {
         }
         let decided = round.changed.until(|| round.is_decided());
         let _ = others.runtime.timeout(others.write_timeout, decided).await;
-        round.follow(&self.local.catalogue());
+        let newest = self.local.catalogue();
+        if !all_exist || newest.index != catalogue.index {
+            round.follow(&newest);
+        }
         for (at, error) in positions.into_iter().zip(round.errors()) {
             if let Some(error) = error {
                 results[at] = Err(error);

@@ -103,13 +103,14 @@ impl Routed {
         &self.group.shards[self.position]
     }
 
-    /// From now on it goes to the owners that this catalogue names.
-    pub fn follow(&mut self, catalogue: &Data) {
-        if let Some(group) = catalogue.live_group(self.group.id)
-            && let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard)
-        {
-            (self.group, self.position) = (Arc::clone(group), position);
-        }
+    /// From now on it goes to the owners that this catalogue names. `false`: it has no such shard.
+    pub fn follow(&mut self, catalogue: &Data) -> bool {
+        let Some(group) = catalogue.live_group(self.group.id) else { return false };
+        let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard) else {
+            return false;
+        };
+        (self.group, self.position) = (Arc::clone(group), position);
+        true
     }
 
     pub fn is_dropped_in(&self, catalogue: &Data) -> bool {
