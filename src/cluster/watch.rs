@@ -144,6 +144,7 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack
         begun: Begun { clock: cores.started(), former: cores.replayed_clock(), ns: runtime.monotonic_ns() },
         members: BTreeMap::new(),
         mark: 0,
+        has_its_hints: false,
         has_caught_up: false,
         is_cut_off: false,
         is_behind: false,
@@ -254,6 +255,8 @@ struct Watch {
     begun: Begun,
     members: BTreeMap<NodeId, Member>,
     mark: u64,
+    /// Whether this node has what was kept for it before its start: it may still lack the last writes of one that ended.
+    has_its_hints: bool,
     /// Whether this node has had everything since its start.
     has_caught_up: bool,
     is_cut_off: bool,
@@ -386,7 +389,8 @@ impl Watch {
             let is_absent = |node| !is_there(node) && now_ns >= self.begun.ns + ABSENT_NS;
             let mut others = self.members.iter().filter(|(node, _)| **node != self.this);
             let all_have_spoken = others.all(|(node, member)| member.word.is_some() || is_absent(*node));
-            self.has_caught_up = all_have_spoken && self.knows_catalogue(data) && self.has_all_from_before();
+            self.has_its_hints = all_have_spoken && self.knows_catalogue(data) && self.has_what_was_owed();
+            self.has_caught_up = self.has_its_hints && self.all_have_handed_on();
         }
         let lacking: Vec<NodeId> = self.members.keys().copied().filter(|node| self.lacks(*node)).collect();
         let is_lacking = |node: &NodeId| {
@@ -409,7 +413,7 @@ impl Watch {
         }
         let returned = self.members.iter().filter(|(_, member)| member.returned_ns.is_some());
         let mut returning: Vec<NodeId> = returned.map(|(node, _)| *node).collect();
-        if !self.has_caught_up {
+        if !self.has_its_hints {
             returning.push(self.this);
         }
         let open = self.members.iter().filter(|(node, member)| **node != self.this || member.has_ended);
@@ -470,15 +474,21 @@ impl Watch {
         self.words().any(is_long)
     }
 
-    /// Whether this node has what others owed it when they first spoke, and all have seen to what those left that ended before it
-    /// started.
-    fn has_all_from_before(&self) -> bool {
+    /// The last words of the others, each with the clock of its first.
+    fn words_of_others(&self) -> impl Iterator<Item = (u64, &Word)> {
         let others = self.members.iter().filter(|(node, _)| **node != self.this);
-        let mut words = others.filter_map(|(_, member)| Some((member.first, &member.word.as_ref()?.0)));
-        words.all(|(first, word)| {
-            word.lacked_by(self.this).is_none_or(|since| since >= first)
-                && word.others_settled >= self.begun.clock
-        })
+        others.filter_map(|(_, member)| Some((member.first, &member.word.as_ref()?.0)))
+    }
+
+    /// Whether this node has what others owed it when they first spoke.
+    fn has_what_was_owed(&self) -> bool {
+        self.words_of_others()
+            .all(|(first, word)| word.lacked_by(self.this).is_none_or(|since| since >= first))
+    }
+
+    /// Whether all have seen to what those left that ended before this node started.
+    fn all_have_handed_on(&self) -> bool {
+        self.words_of_others().all(|(_, word)| word.others_settled >= self.begun.clock)
     }
 
     /// All of lesser clocks is here that comes by itself. `None`: somebody may still send anything.

@@ -154,6 +154,9 @@ pub struct Lag {
 }
 
 impl Lag {
+    /// The most that [`lack_of`](Self::lack_of) says.
+    pub const RETURNING: u64 = 2;
+
     pub fn is_behind(&self, node: NodeId) -> bool {
         self.behind.contains(&node)
     }

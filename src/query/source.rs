@@ -15,6 +15,7 @@ pub mod fan_out;
 pub mod kept;
 #[cfg(any(test, feature = "sim"))]
 pub mod memory;
+pub mod owners;
 pub mod peers;
 pub mod pieces;
 pub mod tag_cores;

@@ -7,6 +7,7 @@ use futures_lite::future::zip;
 use tidemark::query::result::Cell;
 use tidemark::write::Consistency::{All, One, Quorum};
 use tidemark_engine::model::NodeId;
+use tidemark_engine::together::together;
 
 use crate::cluster::{NODES, World};
 use crate::copies::{ROWS, all_have, begin, simulated};
@@ -215,4 +216,31 @@ fn a_node_that_was_away_for_an_hour_of_writes_never_answers_without_them() {
         }
         each_has(&world, "v", ROWS + 360).await;
     });
+}
+
+#[test]
+fn of_two_owners_that_have_just_started_the_one_that_missed_writes_does_not_answer() {
+    const SERIES: i64 = 20;
+    for (joined_ms, back_ms) in [0, 150, 600].into_iter().flat_map(|first| [(first, 0), (first, 120)]) {
+        simulated(async move |world| {
+            let runtime = world.simulation.runtime();
+            begin(&world, 2).await;
+            runtime.sleep(Duration::from_millis(joined_ms)).await;
+            world.kill(1, false);
+            let lines: String = (0..SERIES).map(|host| format!("m,host=h{host} v=1i 1\n")).collect();
+            node(&world, 2).write_at(One, 0, &lines).await.expect("written");
+            world.start(1, 1).await.expect("starts");
+            runtime.sleep(Duration::from_millis(back_ms)).await;
+            let ask = async |at| {
+                for _ in 0..40 {
+                    let answer = node(&world, at).query(0, "SELECT v FROM m WHERE time = 1").await;
+                    let rows: usize =
+                        answer.expect("an answer").series.iter().map(|series| series.rows()).sum();
+                    assert_eq!(rows as i64, SERIES, "node {}, {joined_ms} and {back_ms} ms", at + 1);
+                    runtime.sleep(Duration::from_millis(50)).await;
+                }
+            };
+            together((0..NODES).map(ask).collect()).await;
+        });
+    }
 }

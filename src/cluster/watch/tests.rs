@@ -48,6 +48,7 @@ impl Case {
             begun,
             members,
             mark: 0,
+            has_its_hints: false,
             has_caught_up: false,
             is_cut_off: false,
             is_behind: false,
@@ -83,6 +84,17 @@ fn a_node_that_starts_is_behind_until_all_have_said_that_it_lacks_nothing() {
     without_third.hear(101, &[(1, &[]), (2, &[])]);
     assert_eq!(without_third.at(101, &[3]).1, [1], "it may answer soon");
     assert_eq!(without_third.at(104, &[3]), (0, vec![]), "it is not there, and may keep something");
+}
+
+#[test]
+fn a_node_that_has_its_hints_lacks_less_than_one_that_waits_for_them() {
+    let mut case = Case::new();
+    case.hear(101, &[(1, &[]), (2, &[])]);
+    for (owed, others_settled, lack) in [(&[(1, 99)][..], 99, 2), (&[], 99, 1), (&[], 101, 0)] {
+        let word = Word { others_settled: others_settled * SECOND, ..word(101, owed) };
+        case.0.heard(NodeId(3), word, 101 * SECOND);
+        assert_eq!(case.0.lag(&data(5), 101 * SECOND, |_| true).lack_of(NodeId(1)), lack);
+    }
 }
 
 #[test]

@@ -31,9 +31,10 @@ use tidemark_engine::{Error, Result as EngineResult};
 
 use super::catalogs::merge_catalogs;
 use super::kept::{Answer, Kept, Question, What};
-use super::peers::{Away, Care, Owner, Peers, Trust};
+use super::owners::{Away, Owners};
+use super::peers::{Peers, Trust};
 use super::tag_cores::{SERIES_MAX, TagCores};
-use crate::cores::{Cores, ScanStream};
+use crate::cores::{Cores, Lag, ScanStream};
 use crate::meta::{Data, RetentionPolicyInfo};
 use crate::query::error::{QueryError, Result};
 use crate::query::source::{ChunkStream, DataSource, Place};
@@ -52,6 +53,9 @@ const LOOKS: Duration = Duration::from_millis(10);
 /// And so long for a catalogue that others have, or for their word.
 const NEWS_MAX: Duration = Duration::from_secs(1);
 
+/// So long after its start a node rather waits for what was kept for it than answers without.
+const HINTS_MAX: Duration = Duration::from_secs(2);
+
 /// Shards of this node by the core that has them.
 type ByCore = BTreeMap<usize, Vec<ShardRef>>;
 
@@ -67,6 +71,7 @@ struct Shards {
 pub struct FanOut {
     cores: Cores,
     peers: Peers,
+    started_ns: u64,
     kept: Rc<RefCell<Kept>>,
     /// When it may be found out again where series are; `u64::MAX` meanwhile.
     next_finding_ns: Rc<Cell<u64>>,
@@ -81,7 +86,8 @@ pub struct FanOut {
 impl FanOut {
     pub fn new(cores: Cores, peers: Peers) -> Self {
         let (kept, next_finding_ns, placements, may_lack_rows, trust) = Default::default();
-        Self { cores, peers, kept, next_finding_ns, placements, may_lack_rows, trust }
+        let started_ns = cores.runtime().monotonic_ns();
+        Self { cores, peers, started_ns, kept, next_finding_ns, placements, may_lack_rows, trust }
     }
 
     /// The same data, asked for by a statement that has this way to the cores.
@@ -158,10 +164,10 @@ impl FanOut {
     }
 
     /// The shards of a place that overlap a time range. A node that may lack rows leaves its own to others, if there are any who lack
-    /// less; `is_last_resort`: they did not answer.
-    fn shards(&self, place: &Place, time: TimeRange, is_last_resort: bool) -> Shards {
-        let (data, this, lag) = (self.cores.view().current(), self.this(), self.cores.lag());
-        let is_behind = lag.is_behind(this);
+    /// less.
+    fn shards(&self, place: &Place, time: TimeRange, owners: &Owners) -> Shards {
+        let (data, this, lack) = (self.cores.view().current(), self.this(), self.own_lack());
+        let is_better = |node| owners.is_worth_asking(node, Some(lack)) && self.peers.is_there(node);
         let mut shards = Shards::default();
         // Gone since the statement was checked: there is nothing to read.
         let Some(policy) = data.retention_policy(&place.database, &place.retention_policy) else {
@@ -170,24 +176,58 @@ impl FanOut {
         for group in policy.groups_in(time) {
             for info in &group.shards {
                 let shard = ShardRef { shard: info.id, group: group.id };
-                let is_better =
-                    |node| node != this && lag.lack_of(node) < lag.lack_of(this) && self.peers.is_there(node);
+                let others = || info.serving().filter(|node| *node != this);
                 let is_here = info.serving().any(|node| node == this);
                 match self.cores.core_of(info).filter(|_| is_here) {
-                    Some(core) if !is_behind || is_last_resort || !info.serving().any(is_better) => {
-                        self.may_lack_rows.set(self.may_lack_rows.get() || is_behind);
+                    Some(core) if lack == 0 || !others().any(is_better) => {
                         shards.here.entry(core).or_default().push(shard);
                     }
-                    _ => {
-                        // Which of its cores has a shard, the node itself says.
-                        let owners = info.serving().filter(|node| *node != this);
-                        let owners = owners.map(|node| Owner { node, core: 0 }).collect();
-                        shards.away.push(Away { shard, owners, time: group.range() });
+                    core => {
+                        let (owners, own_lack) = (others().collect(), core.map(|_| lack));
+                        shards.away.push(Away { shard, owners, own_lack, time: group.range() });
                     }
                 }
             }
         }
         shards
+    }
+
+    fn own_lack(&self) -> u64 {
+        self.cores.lag().lack_of(self.this())
+    }
+
+    /// Asks the best owners. What was left to others that turn out no better, this node does itself.
+    async fn ask<T>(
+        &self,
+        place: &Place,
+        time: TimeRange,
+        ask: impl AsyncFn(Shards, &Owners) -> EngineResult<T>,
+    ) -> EngineResult<T> {
+        self.catch_up().await?;
+        let owners = Owners::new(self.cores.lag());
+        loop {
+            let shards = self.shards(place, time, &owners);
+            let is_own_short = !shards.here.is_empty() && self.own_lack() > 0;
+            if is_own_short && self.expects_hints() {
+                self.cores.runtime().sleep(LOOKS).await;
+                continue;
+            }
+            let has_left_own = shards.away.iter().any(|away| away.own_lack.is_some());
+            match ask(shards, &owners).await {
+                Err(error @ (Error::Budget { .. } | Error::Limit { .. })) => return Err(error),
+                Err(_) if has_left_own && owners.take_learnt() => {}
+                answer => {
+                    self.may_lack_rows.set(self.may_lack_rows() || is_own_short || owners.may_lack_rows());
+                    return answer;
+                }
+            }
+        }
+    }
+
+    /// Whether this node has only just started, and what it missed may be here in a moment.
+    fn expects_hints(&self) -> bool {
+        self.own_lack() == Lag::RETURNING
+            && self.cores.runtime().monotonic_ns() < self.started_ns + HINTS_MAX.as_nanos() as u64
     }
 
     /// What was deleted while this node was away is shown to nobody. `false`: that takes too long.
@@ -269,9 +309,9 @@ impl FanOut {
         &self,
         shards: Shards,
         request: &CatalogRequest,
+        owners: &Owners,
     ) -> EngineResult<Vec<CatalogReply>> {
-        let care = self.care();
-        let away = self.peers.catalog(shards.away, request, &self.kept, &self.trust, &care);
+        let away = self.peers.catalog(shards.away, request, &self.kept, &self.trust, owners);
         // The questions are on their way before the own cores begin.
         let (away, here) = zip(away, self.catalog_here(shards.here, request)).await;
         let mut replies = here?;
@@ -279,25 +319,15 @@ impl FanOut {
         Ok(replies)
     }
 
-    /// Whether others were asked for what this node has itself, and did not answer.
-    fn may_do_itself(&self, error: &Error) -> bool {
-        let is_answer = matches!(error, Error::Budget { .. } | Error::Limit { .. });
-        !is_answer && self.cores.lag().is_behind(self.this())
-    }
-
-    fn care(&self) -> Care {
-        Care { lag: self.cores.lag(), may_lack_rows: Rc::clone(&self.may_lack_rows) }
-    }
-
     async fn scan_everywhere(
         &self,
         here: Vec<(usize, ScanRequest)>,
         away: Vec<Away>,
         request: &ScanRequest,
+        owners: &Owners,
     ) -> EngineResult<Vec<ScanStream>> {
         let is_long = self.cores.runtime().is_long_query();
-        let care = self.care();
-        let mut away = pin!(self.peers.scan(away, request, is_long, &care));
+        let mut away = pin!(self.peers.scan(away, request, is_long, owners));
         // As above.
         let early = poll_once(away.as_mut()).await;
         let mut streams = self.cores.scan(here, false).await?;
@@ -361,42 +391,30 @@ impl DataSource for FanOut {
     }
 
     fn shard_count(&self, place: &Place, time: TimeRange) -> u64 {
-        let Shards { here, away } = self.shards(place, time, false);
+        let Shards { here, away } = self.shards(place, time, &Owners::new(self.cores.lag()));
         here.values().map(|shards| shards.len() as u64).sum::<u64>() + away.len() as u64
     }
 
     async fn catalog(&self, place: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>> {
-        self.catch_up().await?;
-        let ask = async |is_last_resort| {
-            let shards = self.shards(place, request.time, is_last_resort);
-            match shards.away.is_empty() {
-                true => self.catalog_here(shards.here, request).await,
-                false => Box::pin(self.catalog_everywhere(shards, request)).await,
-            }
+        let ask = async |shards: Shards, owners: &Owners| match shards.away.is_empty() {
+            true => self.catalog_here(shards.here, request).await,
+            false => Box::pin(self.catalog_everywhere(shards, request, owners)).await,
         };
-        Ok(match ask(false).await {
-            Err(error) if self.may_do_itself(&error) => ask(true).await?,
-            answer => answer?,
-        })
+        Ok(self.ask(place, request.time, ask).await?)
     }
 
     async fn scan(&self, place: &Place, request: &ScanRequest) -> Result<Vec<ScanStream>> {
-        self.catch_up().await?;
-        let ask = async |is_last_resort| {
-            let Shards { mut here, away } = self.shards(place, request.time, is_last_resort);
+        let ask = async |Shards { mut here, away }, owners: &Owners| {
             self.leave_out(&mut here, &request.measurement, request.series.as_ref());
             let here =
                 here.into_iter().map(|(core, shards)| (core, ScanRequest { shards, ..request.clone() }));
             let here = here.collect();
             match away.is_empty() {
                 true => self.cores.scan(here, true).await,
-                false => Box::pin(self.scan_everywhere(here, away, request)).await,
+                false => Box::pin(self.scan_everywhere(here, away, request, owners)).await,
             }
         };
-        Ok(match ask(false).await {
-            Err(error) if self.may_do_itself(&error) => ask(true).await?,
-            answer => answer?,
-        })
+        Ok(self.ask(place, request.time, ask).await?)
     }
 }
 

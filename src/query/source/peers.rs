@@ -1,6 +1,6 @@
 //! Asks other nodes for what lies there alone.
 //!
-//! Each shard is asked of one owner: of those that answer, the fastest. A node gets one question with all shards that are asked
+//! Each shard is asked of one of its [`owners`](super::owners). A node gets one question with all shards that are asked
 //! of it. Where it does not answer, the next owners are asked; once the first rows are here, what is missing fails the
 //! statement. So does a shard that no owner answers for: nobody gets a part of the data for the whole.
 //!
@@ -25,10 +25,10 @@ use tidemark_engine::together::together;
 use tidemark_engine::{Error, Result};
 
 use super::kept::{Answer, Kept, Question};
+use super::owners::{Away, Owners};
 use super::pieces::{CatalogAnswer, CatalogQuestion, Piece, ScanQuestion, WORKING_EVERY};
-use super::tag_cores::TagCores;
 use crate::cluster::{Call, CallError, NodeState, Nodes, Pieces};
-use crate::cores::{Lag, PulledScan, ScanStream};
+use crate::cores::{PulledScan, ScanStream};
 use crate::influxql::display::rfc3339;
 use crate::runtime::LocalFuture;
 
@@ -37,35 +37,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 const _: () = assert!(SILENCE_MAX.as_nanos() > 2 * WORKING_EVERY.as_nanos());
 
-/// A node that has other cores than is known here says how its shards lie.
+/// A node whose shards lie on several cores says how, and is asked for each.
 const ROUNDS_MAX: usize = 2;
-
-/// A shard that lies on other nodes alone.
-#[derive(Debug, Clone)]
-pub struct Away {
-    pub shard: ShardRef,
-    /// Those that have all of it.
-    pub owners: Vec<Owner>,
-    /// Of its group.
-    pub time: TimeRange,
-}
-
-/// Another node that has a shard.
-#[derive(Debug, Clone, Copy)]
-pub struct Owner {
-    pub node: NodeId,
-    /// Where it has the shard, as far as is known here.
-    pub core: u64,
-}
-
-/// The nodes that did not answer a question, and why.
-type Lost = BTreeMap<NodeId, String>;
-
-/// How far nodes are, and whether a statement had to ask one that lacks something.
-pub struct Care {
-    pub lag: Rc<Lag>,
-    pub may_lack_rows: Rc<Cell<bool>>,
-}
 
 /// What a statement takes for true until nodes have answered.
 #[derive(Default)]
@@ -164,11 +137,11 @@ impl Peers {
         shards: Vec<Away>,
         request: &ScanRequest,
         is_long: bool,
-        care: &Care,
+        owners: &Owners,
     ) -> Result<Vec<ScanStream>> {
         let request = Rc::new(ScanRequest { shards: Vec::new(), ..request.clone() });
         let ask = |node, shards, lack_max| self.scan_of(node, shards, Rc::clone(&request), is_long, lack_max);
-        Ok(self.ask_owners(shards, care, ask).await?.into_iter().flatten().collect())
+        Ok(self.ask_owners(shards, owners, ask).await?.into_iter().flatten().collect())
     }
 
     /// What exists in shards of other nodes. What they said before is said again where nothing has changed there.
@@ -178,10 +151,10 @@ impl Peers {
         request: &CatalogRequest,
         kept: &Rc<RefCell<Kept>>,
         trust: &Trust,
-        care: &Care,
+        owners: &Owners,
     ) -> Result<Vec<CatalogReply>> {
         let ask = |node, shards, lack_max| self.catalog_of(node, shards, request, lack_max, kept, trust);
-        Ok(self.ask_owners(shards, care, ask).await?.into_iter().flatten().collect())
+        Ok(self.ask_owners(shards, owners, ask).await?.into_iter().flatten().collect())
     }
 
     /// Has a node do something that is answered by "done".
@@ -194,53 +167,46 @@ impl Peers {
     async fn ask_owners<T, F>(
         &self,
         mut shards: Vec<Away>,
-        care: &Care,
+        owners: &Owners,
         ask: impl Fn(NodeId, Vec<Away>, u64) -> F,
     ) -> Result<Vec<T>>
     where
         F: Future<Output = Result<T, Unanswered>>,
     {
-        let (mut answers, mut lost) = (Vec::new(), Lost::new());
-        // What they are believed to lack; they know better.
-        let mut lacks: Lacks = care.lag.behind.iter().map(|node| (*node, care.lag.lack_of(*node))).collect();
+        let mut answers = Vec::new();
         while !shards.is_empty() {
-            let by_node = self.by_owner(std::mem::take(&mut shards), &lost, &lacks)?;
+            let by_node = self.by_owner(std::mem::take(&mut shards), owners)?;
             let asked =
-                by_node.iter().map(|(node, shards)| ask(*node, shards.clone(), lack_of(&lacks, *node)));
+                by_node.iter().map(|(node, shards)| ask(*node, shards.clone(), owners.lack_of(*node)));
             for (answer, (node, asked)) in together(asked.collect()).await.into_iter().zip(by_node) {
                 match answer {
                     Ok(answer) => {
-                        care.may_lack_rows.set(care.may_lack_rows.get() || lack_of(&lacks, node) > 0);
+                        owners.note_answer(node);
                         answers.push(answer);
+                        continue;
                     }
                     Err(Unanswered::Failed(error)) => return Err(error),
-                    Err(Unanswered::Behind) if lack_of(&lacks, node) < LACK_MAX => {
-                        lacks.insert(node, lack_of(&lacks, node) + 1);
-                        shards.extend(asked);
-                    }
-                    Err(Unanswered::Behind) => {
-                        lost.insert(node, "it has not caught up".to_owned());
-                        shards.extend(asked);
-                    }
-                    Err(Unanswered::Lost(reason)) => {
-                        lost.insert(node, reason);
-                        shards.extend(asked);
-                    }
+                    Err(Unanswered::Behind) => owners.note_behind(node),
+                    Err(Unanswered::Lost(reason)) => owners.note_lost(node, reason),
                 }
+                shards.extend(asked);
             }
         }
         Ok(answers)
     }
 
-    fn by_owner(&self, shards: Vec<Away>, lost: &Lost, lacks: &Lacks) -> Result<BTreeMap<NodeId, Vec<Away>>> {
+    fn by_owner(&self, shards: Vec<Away>, owners: &Owners) -> Result<BTreeMap<NodeId, Vec<Away>>> {
         let (mut by_node, mut without) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for shard in shards {
-            match choose(&shard, lost, lacks, |node| self.state(node)) {
+            match owners.choose(&shard, |node| self.state(node)) {
                 Some(node) => by_node.entry(node).or_default().push(shard),
                 None => without.push(shard),
             }
         }
-        if without.is_empty() { Ok(by_node) } else { Err(unreadable(&without, lost)) }
+        if without.is_empty() {
+            return Ok(by_node);
+        }
+        Err(missing(span(&without), &format!("no node that holds it answers ({})", owners.reasons(&without))))
     }
 
     async fn scan_of(
@@ -252,14 +218,7 @@ impl Peers {
         lack_max: u64,
     ) -> Result<Vec<ScanStream>, Unanswered> {
         let time = span(&shards);
-        // Of a few series the node itself knows best which of its cores have them.
-        let is_narrow = request.series.as_ref().is_some_and(TagCores::can_tell);
-        let mut by_core = BTreeMap::<u64, Vec<ShardRef>>::new();
-        for away in &shards {
-            let owner = away.owners.iter().find(|owner| owner.node == node && !is_narrow);
-            by_core.entry(owner.map_or(0, |owner| owner.core)).or_default().push(away.shard);
-        }
-        let mut lists: Vec<Vec<ShardRef>> = by_core.into_values().collect();
+        let mut lists = vec![shards.iter().map(|away| away.shard).collect()];
         let mut streams = Vec::new();
         for _ in 0..ROUNDS_MAX {
             let asked = lists.drain(..).map(|shards| {
@@ -357,45 +316,10 @@ impl Peers {
     }
 }
 
-/// By node, how much it lacks ([`Lag::lack_of`]), if anything.
-type Lacks = BTreeMap<NodeId, u64>;
-
-/// Of a node that was away.
-const LACK_MAX: u64 = 2;
-
-fn lack_of(lacks: &Lacks, node: NodeId) -> u64 {
-    lacks.get(&node).copied().unwrap_or_default()
-}
-
-/// The owner to be asked for a shard. Shards are spread among equally fast ones; those that lack something or are silent come last.
-fn choose(shard: &Away, lost: &Lost, lacks: &Lacks, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
-    let count = shard.owners.len() as u64;
-    let owners = shard.owners.iter().zip(shard.shard.shard.0 % count.max(1)..);
-    let left = owners.filter(|(owner, _)| !lost.contains_key(&owner.node));
-    let first = left.min_by_key(|(owner, turn)| {
-        let speed = match state(owner.node) {
-            NodeState::Silent => (3, 0),
-            _ if lack_of(lacks, owner.node) > 0 => (2, lack_of(lacks, owner.node) as u32),
-            NodeState::Late => (1, 0),
-            NodeState::Up { reply_ns } => (0, reply_ns.max(1).ilog2()),
-        };
-        (speed, turn % count)
-    });
-    first.map(|(owner, _)| owner.node)
-}
-
 /// From the first of the shards' times to the last.
 fn span(shards: &[Away]) -> TimeRange {
     let start = shards.iter().map(|away| away.time.start).min().unwrap_or_default();
     TimeRange::new(start, shards.iter().map(|away| away.time.end).max().unwrap_or_default())
-}
-
-fn unreadable(shards: &[Away], lost: &Lost) -> Error {
-    let reasons = lost
-        .iter()
-        .filter(|(node, _)| shards.iter().any(|away| away.owners.iter().any(|owner| owner.node == **node)));
-    let reasons: Vec<String> = reasons.map(|(node, reason)| format!("node {node}: {reason}")).collect();
-    missing(span(shards), &format!("no node that holds it answers ({})", reasons.join("; ")))
 }
 
 fn missing(time: TimeRange, reason: &str) -> Error {
@@ -502,29 +426,5 @@ impl PulledScan for PeerScan {
 
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>> {
         Box::pin(self.next_chunk())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tidemark_engine::model::{ShardGroupId, ShardId};
-
-    #[test]
-    fn of_owners_that_lack_something_the_one_that_was_away_is_asked_last() {
-        let both = [1, 2].map(NodeId);
-        for (returning, expected) in [(1, 2), (2, 1)] {
-            for shard in [1, 2].map(ShardId) {
-                let away = Away {
-                    shard: ShardRef { shard, group: ShardGroupId(1) },
-                    owners: both.map(|node| Owner { node, core: 0 }).to_vec(),
-                    time: TimeRange::ALL,
-                };
-                let state = |_| NodeState::Up { reply_ns: 1 };
-                let lacks = both.map(|node| (node, 1 + u64::from(node == NodeId(returning)))).into();
-                let chosen = choose(&away, &Lost::new(), &lacks, state);
-                assert_eq!(chosen, Some(NodeId(expected)));
-            }
-        }
     }
 }

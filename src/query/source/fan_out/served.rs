@@ -7,8 +7,9 @@ use tidemark_engine::model::coded::{Coded, bytes_of, whole};
 use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::{Error, Result as EngineResult};
 
-use super::{ByCore, FanOut, NEWS_MAX};
+use super::{ByCore, FanOut, HINTS_MAX, NEWS_MAX};
 use crate::cluster::{Answer, Call, CallError};
+use crate::cores::Lag;
 use crate::query::source::pieces::{
     CatalogAnswer, CatalogQuestion, PART_BYTES, Piece, ScanQuestion, send, while_working,
 };
@@ -102,9 +103,13 @@ impl FanOut {
     }
 
     async fn may_answer(&self, lack_max: u64) -> bool {
+        if lack_max == Lag::RETURNING {
+            // There is nobody better.
+            self.until(HINTS_MAX, || !self.expects_hints()).await;
+        }
         // With an old catalogue it may not know of a delete.
         let is_current = lack_max > 0 || self.until(NEWS_MAX, || self.has_the_news()).await;
-        is_current && self.cores.lag().lack_of(self.this()) <= lack_max && self.deletes_are_done().await
+        is_current && self.own_lack() <= lack_max && self.deletes_are_done().await
     }
 
     /// Shards by the cores that have them; what was dropped is nowhere. An error: one has gone to another node, which is to be asked.

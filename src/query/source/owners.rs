@@ -1,0 +1,136 @@
+//! Which owner of a shard answers a question: of those that lack least, this node itself, or else the fastest.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use tidemark_engine::model::{NodeId, TimeRange};
+use tidemark_engine::scan::request::ShardRef;
+
+use crate::cluster::NodeState;
+use crate::cores::Lag;
+
+/// A shard that is asked of another node.
+#[derive(Debug, Clone)]
+pub struct Away {
+    pub shard: ShardRef,
+    /// Those that have all of it, but for this one.
+    pub owners: Vec<NodeId>,
+    /// How much this node's own copy may lack, if it has one.
+    pub own_lack: Option<u64>,
+    /// Of its group.
+    pub time: TimeRange,
+}
+
+/// What one question knows of nodes: at first what this one believes, then what they say. They know better.
+pub struct Owners {
+    lag: Rc<Lag>,
+    /// What they lack at least, in the terms of [`Lag::lack_of`].
+    lacks: RefCell<BTreeMap<NodeId, u64>>,
+    /// Those that did not answer, and why.
+    lost: RefCell<BTreeMap<NodeId, String>>,
+    has_learnt: Cell<bool>,
+    /// One has answered that lacks something.
+    may_lack_rows: Cell<bool>,
+}
+
+impl Owners {
+    pub fn new(lag: Rc<Lag>) -> Self {
+        let (lacks, lost, has_learnt, may_lack_rows) = Default::default();
+        Self { lag, lacks, lost, has_learnt, may_lack_rows }
+    }
+
+    pub fn lack_of(&self, node: NodeId) -> u64 {
+        self.lacks.borrow().get(&node).copied().unwrap_or_else(|| self.lag.lack_of(node))
+    }
+
+    /// A node says that it lacks more than was believed.
+    pub fn note_behind(&self, node: NodeId) {
+        let lack = self.lack_of(node);
+        if lack == Lag::RETURNING {
+            return self.note_lost(node, "it has not caught up".to_owned());
+        }
+        self.lacks.borrow_mut().insert(node, lack + 1);
+        self.has_learnt.set(true);
+    }
+
+    pub fn note_lost(&self, node: NodeId, reason: String) {
+        self.lost.borrow_mut().insert(node, reason);
+        self.has_learnt.set(true);
+    }
+
+    pub fn note_answer(&self, node: NodeId) {
+        self.may_lack_rows.set(self.may_lack_rows.get() || self.lack_of(node) > 0);
+    }
+
+    pub fn may_lack_rows(&self) -> bool {
+        self.may_lack_rows.get()
+    }
+
+    /// Whether a node has turned out worse since this was last asked; each can do so only a few times.
+    pub fn take_learnt(&self) -> bool {
+        self.has_learnt.take()
+    }
+
+    /// Whether a node is of more use than the own copy, if there is one.
+    pub fn is_worth_asking(&self, node: NodeId, own_lack: Option<u64>) -> bool {
+        !self.lost.borrow().contains_key(&node) && own_lack.is_none_or(|own| self.lack_of(node) < own)
+    }
+
+    /// The owner to be asked. Shards are spread among equally fast ones; those that lack something or are silent come last.
+    pub fn choose(&self, away: &Away, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
+        let count = away.owners.len() as u64;
+        let owners = away.owners.iter().copied().zip(away.shard.shard.0 % count.max(1)..);
+        let left = owners.filter(|(node, _)| self.is_worth_asking(*node, away.own_lack));
+        let first = left.min_by_key(|(node, turn)| {
+            let speed = match state(*node) {
+                NodeState::Silent => (3, 0),
+                _ if self.lack_of(*node) > 0 => (2, self.lack_of(*node) as u32),
+                NodeState::Late => (1, 0),
+                NodeState::Up { reply_ns } => (0, reply_ns.max(1).ilog2()),
+            };
+            (speed, turn % count)
+        });
+        first.map(|(node, _)| node)
+    }
+
+    /// Why the owners of these shards did not answer.
+    pub fn reasons(&self, shards: &[Away]) -> String {
+        let lost = self.lost.borrow();
+        let asked = lost.iter().filter(|(node, _)| shards.iter().any(|away| away.owners.contains(node)));
+        asked.map(|(node, reason)| format!("node {node}: {reason}")).collect::<Vec<_>>().join("; ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_engine::model::{ShardGroupId, ShardId};
+
+    use super::*;
+
+    const BOTH: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+    fn chosen(owners: &Owners, shard: u64, own_lack: Option<u64>) -> Option<u64> {
+        let shard = ShardRef { shard: ShardId(shard), group: ShardGroupId(1) };
+        let away = Away { shard, owners: BOTH.to_vec(), own_lack, time: TimeRange::ALL };
+        owners.choose(&away, |_| NodeState::Up { reply_ns: 1 }).map(|node| node.0)
+    }
+
+    #[test]
+    fn of_owners_that_lack_something_the_one_that_was_away_is_asked_last() {
+        for (returning, expected) in [(1, 2), (2, 1)] {
+            let lag = Lag { behind: BOTH.to_vec(), returning: vec![NodeId(returning)], ..Lag::default() };
+            let owners = Owners::new(Rc::new(lag));
+            assert_eq!([1, 2].map(|shard| chosen(&owners, shard, None)), [Some(expected); 2]);
+        }
+    }
+
+    #[test]
+    fn nobody_is_asked_who_turns_out_to_lack_as_much_as_the_own_copy() {
+        let owners = Owners::new(Rc::default());
+        owners.note_lost(NodeId(1), "gone".to_owned());
+        assert_eq!(chosen(&owners, 1, Some(1)), Some(2));
+        owners.note_behind(NodeId(2));
+        assert_eq!([Some(1), Some(2), None].map(|own| chosen(&owners, 1, own)), [None, Some(2), Some(2)]);
+    }
+}
