@@ -44,10 +44,11 @@ impl Greeter {
     /// Starts what moves the bytes of a connection. Not in the queue of small words: much may come at once, which has to leave turns to
     /// others.
     pub fn spawn(&self, lane: Lane, moving: impl Future<Output = ()> + 'static) {
-        match lane {
-            Lane::Prompt => self.runtime.spawn(Priority::Ingest, moving),
-            Lane::Bulk => self.runtime.spawn_between_nodes(moving),
-        }
+        let priority = match lane {
+            Lane::Prompt => Priority::Ingest,
+            Lane::Bulk => Priority::Answer,
+        };
+        self.runtime.spawn_between_nodes(priority, moving);
     }
 
     pub fn node(&self) -> NodeId {

@@ -42,7 +42,7 @@ use crate::cores::{CoreRequest, Cores, FileRequest};
 use crate::meta::apply::moves;
 use crate::meta::apply::owners::wants_owners;
 use crate::meta::{Command, Data, Leader, MetaStore, OwnerState};
-use crate::runtime::Runtime;
+use crate::runtime::{Priority, Runtime};
 
 /// Bytes fetched at once, and the pause behind them: clients go first.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -228,7 +228,13 @@ pub async fn run(
         let Some(shard) = joining(&data, NodeId(cores.node()), index).filter(|_| now_ns >= wait_ns) else {
             continue;
         };
-        match fetch(&cores, &*nodes, shard, &lack).await {
+        let fetching = {
+            let (cores, nodes, lack) = (cores.clone(), Rc::clone(&nodes), Rc::clone(&lack));
+            async move { fetch(&cores, &*nodes, shard, &lack).await }
+        };
+        // Only this is work: to look for it leaves the core at rest.
+        let Some(fetched) = runtime.run(Priority::Background, fetching).await else { return };
+        match fetched {
             Ok(bytes) => {
                 tracing::info!(shard = shard.shard.0, bytes, "has a copy of a shard");
                 let ShardRef { shard, group } = shard;

@@ -134,6 +134,11 @@ impl Core {
         self.queues[priority as usize]
     }
 
+    fn ticker(&self, priority: Priority) -> Rc<Ticker> {
+        let is_query = matches!(priority, Priority::Query | Priority::Answer);
+        Rc::clone(&self.tickers[usize::from(!is_query)])
+    }
+
     /// Whether there was work just now.
     fn is_working(&self) -> bool {
         self.tickers.iter().any(|ticker| ticker.is_quick.get())
@@ -145,8 +150,7 @@ impl Door for Core {
         if priority == Priority::Control {
             return spawn_into(self.queue(priority), task);
         }
-        let is_query = matches!(priority, Priority::Query | Priority::Answer);
-        let ticker = Rc::clone(&self.tickers[usize::from(!is_query)]);
+        let ticker = self.ticker(priority);
         if priority == Priority::Query {
             return self.spawn_query(task, ticker);
         }
@@ -163,14 +167,15 @@ impl Door for Core {
         spawn_into(self.queue(priority), answering);
     }
 
-    fn spawn_between_nodes(&self, mut task: LocalFuture<()>) {
-        let ticker = Rc::clone(&self.tickers[0]);
+    fn spawn_between_nodes(&self, priority: Priority, mut task: LocalFuture<()>) {
+        let (ticker, beats) = (self.ticker(priority), Rc::clone(&self.beats));
         let moving = poll_fn(move |cx| {
+            beats.talk();
             let polled = task.as_mut().poll(cx);
             ticker.guard();
             polled
         });
-        spawn_into(self.queue(Priority::Answer), moving);
+        spawn_into(self.queue(priority), moving);
     }
 
     fn rest(&self) {

@@ -62,8 +62,8 @@ pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 pub trait Door {
     fn spawn(&self, priority: Priority, task: LocalFuture<()>);
     /// See [`Runtime::spawn_between_nodes`].
-    fn spawn_between_nodes(&self, task: LocalFuture<()>) {
-        self.spawn(Priority::Answer, task);
+    fn spawn_between_nodes(&self, priority: Priority, task: LocalFuture<()>) {
+        self.spawn(priority, task);
     }
     /// See [`Runtime::rest`].
     fn rest(&self) {}
@@ -115,10 +115,10 @@ impl Runtime {
         self.0.spawn(priority, Box::pin(task));
     }
 
-    /// Starts what moves questions and answers between nodes. It is among the answers, but the core does not stay awake for what comes
-    /// next: that takes its time, and where nodes share a processor the other one needs it.
-    pub fn spawn_between_nodes(&self, task: impl Future<Output = ()> + 'static) {
-        self.0.spawn_between_nodes(Box::pin(task));
+    /// Starts what moves bytes between nodes. That alone is no work that keeps the core awake: it may be a heartbeat, what comes next takes
+    /// its time, and where nodes share a processor the other one needs it.
+    pub fn spawn_between_nodes(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
+        self.0.spawn_between_nodes(priority, Box::pin(task));
     }
 
     /// The running task has answered another node: a core without other questions rests at once, and leaves a processor that nodes share to

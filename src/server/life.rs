@@ -248,7 +248,7 @@ impl Above {
     async fn keep_rejects_in(&self, disk: UringDisk, runtime: &Runtime) {
         match Rejects::open(disk, Rc::clone(&self.refused)).await.map(Rc::new) {
             Ok(rejects) => {
-                runtime.spawn(Priority::Background, Rc::clone(&rejects).run(runtime.clone()));
+                runtime.spawn(Priority::Control, Rc::clone(&rejects).run(runtime.clone()));
                 let _ = self.rejects.set(rejects);
             }
             Err(error) => tracing::warn!(%error, "refused lines are not kept"),

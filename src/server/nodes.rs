@@ -146,8 +146,8 @@ pub async fn join<D: Disk>(
         let (silent, nodes_of_copies) = (owners.clone(), Rc::clone(&nodes));
         let silent = move || silent.silent();
         let copies = shard_copy::run(cores.clone(), nodes_of_copies, meta.clone(), silent, hints.noting());
-        cores.runtime().spawn(Priority::Background, copies);
-        cores.runtime().spawn(Priority::Background, compare::run(cores.clone(), Rc::clone(&nodes)));
+        cores.runtime().spawn(Priority::Control, copies);
+        cores.runtime().spawn(Priority::Control, compare::run(cores.clone(), Rc::clone(&nodes)));
         cores.runtime().spawn(Priority::Control, watch::run(cores.clone(), nodes, meta, hints.noting()));
         executor.catalogue_changed();
     }

@@ -28,8 +28,8 @@ use crate::meta::Command;
 use crate::meta::store::{State, Store};
 use crate::runtime::Priority;
 
-/// The library's unit of time. A leader is missed after [`ELECTION_TICKS`] to twice as many of them. Each wakes a node that has nothing else to
-/// do, and so does every heartbeat.
+/// The library's unit of time. A leader is missed after [`ELECTION_TICKS`] to twice as many of them. Every heartbeat wakes
+/// all nodes.
 const TICK: Duration = Duration::from_millis(100);
 const ELECTION_TICKS: usize = 5;
 const HEARTBEAT_TICKS: usize = 2;
@@ -198,7 +198,8 @@ impl<D: Disk> Driver<D> {
         let first = match self.needs_clock() {
             false => Some(self.inbox.recv_async().await),
             true => {
-                let due_ns = self.ticked_ns + nanos(TICK);
+                let is_idle = self.proposals.is_empty() && self.stop.is_none();
+                let due_ns = self.ticked_ns + nanos(TICK) * if is_idle { self.quiet_ticks() } else { 1 };
                 let wait = Duration::from_nanos(due_ns.saturating_sub(self.now_ns()));
                 self.shared.runtime.timeout(wait, self.inbox.recv_async()).await
             }
@@ -220,6 +221,24 @@ impl<D: Disk> Driver<D> {
             }
         }
         true
+    }
+
+    /// So many ticks may be taken at once: until a heartbeat is due, or overdue. Waking is most of what an idle node costs.
+    fn quiet_ticks(&self) -> u64 {
+        let raft = &self.raw.raft;
+        let left = match raft.state {
+            StateRole::Leader => HEARTBEAT_TICKS.saturating_sub(raft.heartbeat_elapsed()),
+            _ if raft.leader_id != 0 => (HEARTBEAT_TICKS + 1).saturating_sub(raft.election_elapsed),
+            _ => 0,
+        };
+        left.max(1) as u64
+    }
+
+    /// How many ticks have passed since this was last asked.
+    fn take_ticks(&mut self) -> u64 {
+        let passed = (self.now_ns() - self.ticked_ns) / nanos(TICK);
+        self.ticked_ns += passed * nanos(TICK);
+        passed
     }
 
     fn needs_clock(&self) -> bool {
@@ -295,8 +314,13 @@ impl<D: Disk> Driver<D> {
         }
         self.routes.insert(message.from, from);
         self.heard_ns.insert(message.from, self.now_ns());
+        let sender = message.from;
         // An error is a message that came too late.
         let _ = self.raw.step(message);
+        if sender == self.raw.raft.leader_id && self.raw.raft.election_elapsed == 0 {
+            // They passed before the leader was heard.
+            self.take_ticks();
+        }
         self.draw_patience();
     }
 
@@ -323,19 +347,18 @@ impl<D: Disk> Driver<D> {
             self.ticked_ns = now_ns;
             return;
         }
-        let missed = (now_ns - self.ticked_ns) / nanos(TICK);
+        self.proposals.give_up_old(now_ns);
+        let missed = self.take_ticks();
         if missed == 0 || self.is_refused() {
             return;
         }
-        self.ticked_ns += missed * nanos(TICK);
         // A leader whose disk stood still has to notice that it was not heard. Who follows is not to take its own sleep for
         // the leader's.
-        let ticks = if self.is_leader() { missed.min(ELECTION_TICKS as u64) } else { 1 };
+        let ticks = missed.min(if self.is_leader() { ELECTION_TICKS as u64 } else { self.quiet_ticks() });
         for _ in 0..ticks {
             self.raw.tick();
             self.draw_patience();
         }
-        self.proposals.give_up_old(now_ns);
         if self.is_leader() {
             self.change_members(now_ns);
         }

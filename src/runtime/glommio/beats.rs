@@ -37,7 +37,16 @@ impl Beats {
 
     /// There is work, after a pause.
     pub fn work(&self) {
-        if self.idle.replace(0) < AWAKE_MAX {
+        self.set_idle(0);
+    }
+
+    /// It talks to other nodes, which count on a word every [`BEAT`].
+    pub fn talk(&self) {
+        self.set_idle(self.idle.get().min(AFTER_WORK_MAX));
+    }
+
+    fn set_idle(&self, beats: u32) {
+        if self.idle.replace(beats) < AWAKE_MAX {
             return;
         }
         self.wakes.set(self.wakes.get() + 1);
@@ -123,6 +132,16 @@ mod tests {
             assert!(beats.waiting.borrow().is_empty());
             assert_eq!((beats.every(), beats.idle.get()), (BEAT, 0));
         });
+    }
+
+    #[test]
+    fn talk_between_nodes_keeps_the_beat_and_does_not_quicken_the_heart() {
+        let beats = Beats::new();
+        for (before, after) in [(AWAKE_MAX, AFTER_WORK_MAX), (1, 1)] {
+            beats.idle.set(before);
+            beats.talk();
+            assert_eq!((beats.every(), beats.idle.get()), (BEAT, after));
+        }
     }
 
     #[test]
