@@ -71,7 +71,9 @@ pub struct Walk {
     state: RowState,
     /// Whether the order of the rows is found before they are read.
     is_scattered: bool,
-    /// Of such rows: those found, and those of them that are not read yet.
+    /// Whether rows may be of one time: only then do versions tell which stays, and reading them takes much longer.
+    has_overwrites: bool,
+    /// Of scattered rows: those found, and those of them that are not read yet.
     found: u32,
     unread: u32,
     ordering_ns: u64,
@@ -140,25 +142,34 @@ impl Cache {
         }
         let (list, time) = (self.lists[position], part.time.unwrap_or(TimeRange::ALL));
         let rows = Transposed::new(index.shapes(), part.wanted, self.room_for(count, time));
-        let mut rows = rows.with_versions(self.numbered(&list, part));
+        let (mut rows, mut found) = (rows.with_versions(self.numbered(part, false)), 0);
         // Most of what a row costs are its values.
         self.each_row(list, Some(time), |shape, timestamp, values| {
             if time.contains(timestamp) {
                 rows.push(shape, timestamp, values);
+                found += 1;
             }
         });
         let mut rows = rows.finish();
         if list.is_out_of_order() {
             rows.bring_to_order();
+            if rows.len() < found && self.keeps_versions && !part.with_versions {
+                return self.read(index, position, Part { with_versions: true, ..part });
+            }
         }
         (!rows.is_empty()).then_some(rows)
     }
 
-    /// The versions of batches by their numbers, where rows of this list are to be read with them: out of order they may
-    /// be of one time, and versions tell which stays.
-    fn numbered(&self, list: &RowList, part: Part<'_>) -> Option<&[Version]> {
-        let is_needed = self.keeps_versions && (part.with_versions || list.is_out_of_order());
+    /// The versions of batches by their numbers, where rows are to be read with them.
+    fn numbered(&self, part: Part<'_>, has_overwrites: bool) -> Option<&[Version]> {
+        let is_needed = self.keeps_versions && (part.with_versions || has_overwrites);
         is_needed.then_some(self.numbered.as_slice())
+    }
+
+    /// From the first row again, and ready for overwrites; the time that was spent stays.
+    fn walk_anew(&self, walk: &Walk) -> Walk {
+        let Walk { ordering_ns, reading_ns, told_ns, .. } = *walk;
+        Walk { has_overwrites: true, ordering_ns, reading_ns, told_ns, ..self.walk(walk.list) }
     }
 
     /// Rows that room is made for, of a list of so many.
@@ -229,7 +240,7 @@ impl Cache {
             if self.read_late(index, &mut walk, part, reused) {
                 return Some(walk);
             }
-            walk = self.walk(walk.list);
+            walk = Walk { has_overwrites: walk.has_overwrites, ..self.walk(walk.list) };
             reused.begin(room);
         }
         self.read_on(index, &mut walk, part, reused);
@@ -237,14 +248,14 @@ impl Cache {
     }
 
     /// Reads on for a while. Runs of rows that came late are moved to their places, unless too many rows would be: then it
-    /// begins anew.
+    /// begins anew. So it does at the first overwrite, where versions decide.
     pub fn read_on(&self, index: &ActiveIndex, walk: &mut Walk, part: Part<'_>, reused: &mut ReusedRows) {
         if walk.is_scattered {
             return self.read_scattered(index, walk, part, reused);
         }
         let is_ordered = !walk.list.is_out_of_order();
         let order = if is_ordered { Order::ByTime } else { Order::Any };
-        let numbered = self.numbered(&walk.list, part);
+        let numbered = self.numbered(part, walk.has_overwrites);
         let mut rows = reused.go_on(index.shapes(), part.wanted, order).with_versions(numbered);
         // Of many rows of one time next to nothing is left: they take their time all the same.
         let (before, mut count) = (rows.len(), 0);
@@ -264,17 +275,18 @@ impl Cache {
         }
         walk.ordering_ns += MOVED_NS * values;
         let moved = if are_taken { reused.rows.bring_in(before) } else { None };
-        match moved {
-            Some(first) => reused.rows.merge_from(first.saturating_sub(1)),
-            None => {
-                let Walk { ordering_ns, reading_ns, told_ns, .. } = *walk;
-                *walk = Walk { is_scattered: true, ordering_ns, reading_ns, told_ns, ..self.walk(walk.list) };
-                reused.begin_scattered(walk.list.rows());
-            }
+        let Some(first) = moved else {
+            *walk = Walk { is_scattered: true, ..self.walk_anew(walk) };
+            return reused.begin_scattered(walk.list.rows());
+        };
+        reused.rows.merge_from(first.saturating_sub(1));
+        if reused.rows.len() < before + count && self.keeps_versions && numbered.is_none() {
+            *walk = self.walk_anew(walk);
+            reused.begin_anew();
         }
     }
 
-    /// Reads all rows if none is more than a little late; else some, in any order, and answers false.
+    /// Reads all rows if none is more than a little late, and versions have nothing to decide; else some, in any order, and answers false.
     fn read_late(
         &self,
         index: &ActiveIndex,
@@ -282,7 +294,7 @@ impl Cache {
         part: Part<'_>,
         reused: &mut ReusedRows,
     ) -> bool {
-        let numbered = self.numbered(&walk.list, part);
+        let numbered = self.numbered(part, walk.has_overwrites);
         let mut rows = reused.go_on(index.shapes(), part.wanted, Order::ByTime).with_versions(numbered);
         let (mut late, mut is_whole) = (Late::new(), true);
         while is_whole
@@ -296,8 +308,9 @@ impl Cache {
         {}
         late.finish(|(time, shape, values)| rows.push(shape, time, values));
         walk.reading_ns += READ_NS * (walk.list.rows() * (rows.width() + 1)) as u64;
+        walk.has_overwrites = self.keeps_versions && rows.has_merged();
         reused.take_back(rows);
-        is_whole
+        is_whole && !walk.has_overwrites
     }
 
     /// [`read_on`](Self::read_on) for rows anywhere: finds all of them and their order, then reads them. Moving what stands in columns
@@ -319,7 +332,7 @@ impl Cache {
                 return;
             }
         }
-        let numbered = self.numbered(&walk.list, part);
+        let numbered = self.numbered(part, walk.has_overwrites);
         let mut rows = reused.go_on(index.shapes(), part.wanted, Order::ByTime).with_versions(numbered);
         let from = (walk.found - walk.unread) as usize;
         let step = (walk.unread as usize).min(ROWS_OF_A_STEP);
@@ -422,6 +435,7 @@ impl Cache {
             address,
             state: self.first_state(),
             is_scattered: false,
+            has_overwrites: false,
             found: 0,
             unread: 0,
             ordering_ns: 0,

@@ -176,6 +176,39 @@ fn a_refused_shape_leaves_its_rows_out() {
 }
 
 #[test]
+fn rows_out_of_order_are_read_with_versions_only_where_one_overwrites_another() {
+    // A little late among few, far among few, and behind many.
+    for (count, late) in [(10, 16), (500, 2), (3_000, 5_900)] {
+        for overwrites in [false, true] {
+            let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
+            cache.keep_versions();
+            let time = late + i64::from(!overwrites);
+            let newer: Vec<Point> = (0..count).map(|at| (0, 2 * at, vec![(1, 9)])).collect();
+            for (points, clock) in [(newer, 9), (vec![(0, time, vec![(1, 5)])], 5)] {
+                let mut batch = batch(&points);
+                batch.set_version((clock, 1));
+                cache.insert(&mut index, &batch, &[]);
+            }
+            let mut reused = ReusedRows::default();
+            let mut walk = cache.begin_reading(&index, 0, Part::ALL, &mut reused).expect("rows");
+            while !walk.is_at_end() {
+                cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
+            }
+            for rows in [reused.into_rows(), cache.read(&index, 0, Part::ALL).expect("rows")] {
+                let at = rows.times.binary_search(&time).expect("its time");
+                let stays = Value::Integer(if overwrites { 9 } else { 5 });
+                assert_eq!(
+                    (rows.columns[0].get(at), rows.has_versions()),
+                    (Some(stays), overwrites),
+                    "{count}"
+                );
+                assert_eq!(rows.len() as i64, count + i64::from(!overwrites));
+            }
+        }
+    }
+}
+
+#[test]
 fn only_wanted_fields_and_times_are_read() {
     let mut index = ActiveIndex::new();
     let mut cache = Cache::new();

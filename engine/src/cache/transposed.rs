@@ -56,9 +56,13 @@ impl ReusedRows {
         self.capacity = capacity;
     }
 
+    pub(super) fn begin_anew(&mut self) {
+        self.begin(self.capacity);
+    }
+
     /// Begins the series anew, whose so many rows are out of order.
     pub(super) fn begin_scattered(&mut self, rows: usize) {
-        self.begin(self.capacity);
+        self.begin_anew();
         self.scattered.begin(rows);
     }
 

@@ -295,7 +295,7 @@ fn join(all: &mut Rows, later: Rows) {
 }
 
 /// Puts rows of the hot generation behind those of the sealed one. Where versions were not asked for all of these are newer,
-/// and only a generation whose rows were out of order has them.
+/// and only a generation whose rows were out of order may have them.
 fn append_newer(rows: &mut Rows, mut newer: Rows, part: Part<'_>) {
     if !part.with_versions {
         [&mut *rows, &mut newer]
