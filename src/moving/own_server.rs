@@ -6,7 +6,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, parent_id};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -72,6 +72,7 @@ impl OwnServer {
         // The open folder is its descriptor 0.
         let at = open.try_clone().map_err(named(&folder))?;
         command.stdin(at).stdout(file).stderr(both);
+        end_with_this_process(&mut command);
         let child = command.spawn().map_err(|error| format!("cannot start a server: {error}"))?;
         let socket = socket_in(open.as_raw_fd());
         let mut server = Self { child, folder, _open: open, log };
@@ -118,6 +119,18 @@ impl OwnServer {
     }
 }
 
+/// The server asks for the same, since a program with capabilities forgets it; but its owner may be killed before it gets that far.
+fn end_with_this_process(command: &mut Command) {
+    let this = std::process::id();
+    let tie = move || {
+        // SAFETY: it takes a number and changes nothing else.
+        unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
+        if parent_id() == this { Ok(()) } else { Err(std::io::Error::from_raw_os_error(libc::ESRCH)) }
+    };
+    // SAFETY: two system calls, which take no lock and no memory.
+    unsafe { command.pre_exec(tie) };
+}
+
 /// The socket in the folder that a process has open under this number.
 fn socket_in(folder: i32) -> PathBuf {
     format!("/proc/self/fd/{folder}/socket").into()
@@ -128,5 +141,21 @@ impl Drop for OwnServer {
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = fs::remove_dir_all(&self.folder);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn a_child_ends_with_who_started_it_before_it_has_done_anything_itself() {
+        let mut command = Command::new("sleep");
+        end_with_this_process(command.arg("10"));
+        // To the kernel the parent is the thread.
+        let child = std::thread::spawn(move || command.spawn()).join().expect("it ends");
+        assert_eq!(child.expect("it starts").wait().expect("it ends").signal(), Some(libc::SIGKILL));
     }
 }
