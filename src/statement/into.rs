@@ -52,7 +52,7 @@ impl PointWriter for IntoWriter<'_> {
             database: &rows.place.database,
             retention_policy: &rows.place.retention_policy,
             precision: Precision::Nanosecond,
-            consistency: Consistency::Any,
+            consistency: Consistency::Reachable,
             now: self.cores.runtime().wall_ns(),
             unsigned: true,
             validate_keys: false,

@@ -5,6 +5,8 @@
 pub enum Consistency {
     /// One owner, or a durable hint for one.
     Any,
+    /// As `Any`, but all owners that answer soon are waited for: what a statement wrote is then seen on every node. Clients cannot ask for it.
+    Reachable,
     #[default]
     One,
     Quorum,
@@ -23,10 +25,15 @@ impl Consistency {
         })
     }
 
+    /// Whether a hint counts as its owner's answer.
+    pub fn counts_hints(self) -> bool {
+        matches!(self, Self::Any | Self::Reachable)
+    }
+
     /// Owners that must have answered, of `owners`.
     pub fn required(self, owners: usize) -> usize {
         match self {
-            Self::Any | Self::One => 1,
+            Self::Any | Self::Reachable | Self::One => 1,
             Self::Quorum => owners / 2 + 1,
             Self::All => owners,
         }

@@ -56,6 +56,9 @@ const CATALOGUE_LOOKS: Duration = Duration::from_millis(5);
 const PATIENCE_MIN: Duration = Duration::from_millis(50);
 const PATIENCE_REPLIES: u64 = 8;
 
+/// The same at [`Consistency::Reachable`], for an owner that is not late already.
+const REACHED_MAX: Duration = Duration::from_millis(500);
+
 /// This node's own part in a write.
 pub trait Local: Backend + Clone + 'static {
     /// Where is noted what goes to other nodes.
@@ -264,7 +267,7 @@ impl<L: Local> Replicas<L> {
             .map(|(at, _)| *at)
             .filter(|at| !is_local || round.batches[*at].shard().owners.len() > 1)
             .collect();
-        let is_enough = round.consistency == Consistency::Any;
+        let is_enough = round.consistency.counts_hints();
         if !is_enough {
             refused.iter().for_each(|(at, error)| round.refused(*at, node, error.clone()));
         }
@@ -392,7 +395,12 @@ async fn ask(
             let usual = Duration::from_nanos(reply_ns.saturating_mul(PATIENCE_REPLIES));
             others.runtime.timeout(PATIENCE_MIN.max(usual), &mut call).await
         }
-        (Consistency::Any, _) => others.runtime.timeout(PATIENCE_MIN, &mut call).await,
+        (Consistency::Reachable, NodeState::Up { .. }) => {
+            others.runtime.timeout(REACHED_MAX, &mut call).await
+        }
+        (Consistency::Any | Consistency::Reachable, _) => {
+            others.runtime.timeout(PATIENCE_MIN, &mut call).await
+        }
         _ => Some((&mut call).await),
     };
     if answer.is_none() {

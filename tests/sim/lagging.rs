@@ -6,7 +6,7 @@ use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, One, Quorum};
 
 use crate::cluster::World;
-use crate::copies::simulated;
+use crate::copies::{ROWS, all_have, simulated};
 use crate::outages::{each_has, node, settled};
 
 const ANEW: &str = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 3";
@@ -76,5 +76,23 @@ fn a_node_that_does_not_keep_up_delays_one_statement_and_is_waited_for_again_whe
             assert!(node(&world, 2).cores().view().current().database("c").is_some());
         })
         .await;
+    });
+}
+
+#[test]
+fn what_select_into_wrote_is_seen_on_every_node_at_once_and_it_needs_none_that_is_away() {
+    simulated(async |world| {
+        settled(&world, 3).await;
+        let (first, into) = (node(&world, 0), "SELECT v AS w INTO m FROM m");
+        first.write_at(All, 0, "m w=1i 0").await.expect("its type is known");
+        beside_a_slow_disk(&world, async {
+            first.query(0, into).await.expect("written");
+            all_have(&world, "w", ROWS, Duration::ZERO).await;
+        })
+        .await;
+        world.disk(1).pause();
+        world.kill(2, false);
+        let runtime = world.simulation.runtime();
+        runtime.timeout(Duration::from_secs(2), first.query(0, into)).await.expect("soon").expect("written");
     });
 }

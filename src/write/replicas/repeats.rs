@@ -31,7 +31,7 @@ impl Repeats {
         let Some(first) = away().next() else { return Ok(()) };
         let owners = shard.serving().count();
         let there = owners.saturating_sub(away().count());
-        if level == Consistency::Any || there >= level.required(owners) {
+        if level.counts_hints() || there >= level.required(owners) {
             return Ok(());
         }
         routed.write.batch.set_version((0, 0));

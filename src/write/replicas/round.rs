@@ -104,7 +104,9 @@ impl Round {
 
     pub fn is_decided(&self) -> bool {
         let progress = self.progress.borrow();
-        progress.iter().all(Progress::is_met) || progress.iter().any(Progress::is_lost)
+        let waits_for_all = self.consistency == Consistency::Reachable;
+        let is_done = |batch: &Progress| batch.is_met() && !(waits_for_all && batch.open > 0);
+        progress.iter().all(is_done) || progress.iter().any(Progress::is_lost)
     }
 
     /// Of each batch that too few owners have. One that nobody can have any more speaks for those still under way.
