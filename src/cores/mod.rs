@@ -233,7 +233,10 @@ impl Cores {
 
     /// All that is given a version from now on belongs to this run. Said by one core for all.
     pub fn note_start(&self) {
-        self.0.gauges.started.set(0, self.version().0);
+        let clock = self.version().0;
+        // The time may not have moved on when another core gives its first version.
+        self.see_clock(clock);
+        self.0.gauges.started.set(0, clock);
     }
 
     /// When the former run last wrote anything on this core.

@@ -6,6 +6,7 @@
 
 mod cluster;
 mod copies;
+mod deletes;
 mod lagging;
 mod life;
 mod node;

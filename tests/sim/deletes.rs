@@ -1,0 +1,30 @@
+//! Deletes on a node that is alone.
+
+use tidemark::runtime::sim::Simulation;
+use tidemark_engine::disk::sim::SimDisk;
+
+use crate::node::Node;
+
+const CORES: usize = 3;
+
+/// Simulated time stands still here: the delete comes in the very nanosecond of the start.
+#[test]
+fn a_delete_right_after_the_start_is_not_taken_for_one_of_the_former_run() {
+    for seed in 0..60 {
+        let simulation = Simulation::new(seed);
+        let own = simulation.clone();
+        simulation.block_on(async move {
+            let disk = SimDisk::new(seed);
+            let former = Node::start(&own, &disk, CORES).await.expect("starts");
+            former.query(0, "CREATE DATABASE db").await.expect("created");
+            former.write(0, "m v=1i 1").await.expect("written");
+            former.close().await.expect("closed");
+
+            let node = Node::start(&own, &disk, CORES).await.expect("starts again");
+            let core = seed as usize % CORES;
+            node.query(core, "DELETE FROM m").await.expect("deleted");
+            let left = node.query(core, "SELECT v FROM m").await.expect("asked");
+            assert_eq!(left.series.len(), 0, "seed {seed}: the delete was acknowledged");
+        });
+    }
+}
