@@ -7,9 +7,8 @@
 //!     u8 1 forgotten:   measurement to the end
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
-
-use hashbrown::HashMap;
 
 use crate::compact::tombstone::{take_byte, take_bytes};
 use crate::disk::Disk;
@@ -20,7 +19,7 @@ use crate::model::varint::put_varint;
 use crate::model::{FieldType, ShardGroupId};
 use crate::wait::Gate;
 
-/// Journals kept open at most; another group's is closed for the next one. Groups take new fields one after the other.
+/// Journals kept open at most; the oldest group's is closed for the next one. Groups take new fields one after the other.
 const JOURNALS_OPEN_MAX: usize = 32;
 
 /// One per core; decides for the groups whose registrar the core is.
@@ -28,7 +27,7 @@ pub struct Registrar<D: Disk> {
     disk: D,
     types: Rc<RefCell<FieldTypes>>,
     damages: Damages,
-    journals: RefCell<HashMap<ShardGroupId, Rc<Journal<D>>>>,
+    journals: RefCell<BTreeMap<ShardGroupId, Rc<Journal<D>>>>,
     /// At least one.
     journals_open_max: usize,
     /// One decision at a time.
@@ -50,8 +49,7 @@ impl<D: Disk> Registrar<D> {
     /// more than `files_open_max` files open.
     pub fn new(disk: D, types: Rc<RefCell<FieldTypes>>, damages: Damages, files_open_max: usize) -> Self {
         let journals_open_max = files_open_max.clamp(1, JOURNALS_OPEN_MAX);
-        let journals = RefCell::new(HashMap::new());
-        Self { disk, types, damages, journals, journals_open_max, deciding: Gate::new() }
+        Self { disk, types, damages, journals: RefCell::default(), journals_open_max, deciding: Gate::new() }
     }
 
     /// Decides types and answers those that hold, in the order asked. New ones are durable when it answers.
@@ -76,7 +74,11 @@ impl<D: Disk> Registrar<D> {
         group: ShardGroupId,
         mut asked: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
-        self.journal(group).await?;
+        // What is read already is told at once, however long the disk takes for a decision.
+        if !self.journals.borrow().contains_key(&group) {
+            let _inside = self.deciding.enter().await;
+            self.journal(group).await?;
+        }
         let types = self.types.borrow();
         asked.retain_mut(|field| {
             let known = types.field_type(group, &field.measurement, &field.field);
@@ -97,16 +99,16 @@ impl<D: Disk> Registrar<D> {
         Ok(())
     }
 
+    /// Call it inside `deciding`: of two that open one journal, each would write over the records of the other.
     async fn journal(&self, group: ShardGroupId) -> Result<Rc<Journal<D>>> {
         if let Some(journal) = self.journals.borrow().get(&group) {
             return Ok(journal.clone());
         }
         let crowded = {
             let mut journals = self.journals.borrow_mut();
-            let other = journals.keys().next().copied().filter(|_| journals.len() >= self.journals_open_max);
-            other.and_then(|other| journals.remove(&other))
+            if journals.len() >= self.journals_open_max { journals.pop_first() } else { None }
         };
-        if let Some(journal) = crowded {
+        if let Some((_, journal)) = crowded {
             journal.close().await?;
         }
         let folder = folder(group);
@@ -126,8 +128,7 @@ impl<D: Disk> Registrar<D> {
     /// Closes all journals.
     pub async fn close(&self) -> Result<()> {
         let _inside = self.deciding.enter().await;
-        let journals: Vec<_> = self.journals.borrow_mut().drain().map(|(_, journal)| journal).collect();
-        for journal in journals {
+        for journal in self.journals.take().into_values() {
             journal.close().await?;
         }
         Ok(())
@@ -205,7 +206,7 @@ fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Opti
 mod tests {
     use super::*;
     use crate::disk::sim::SimDisk;
-    use futures_lite::future::block_on;
+    use futures_lite::future::{block_on, zip};
 
     fn definition(measurement: &str, field: &str, field_type: FieldType) -> FieldDefinition {
         FieldDefinition { measurement: measurement.into(), field: field.into(), field_type }
@@ -234,6 +235,28 @@ mod tests {
             assert_eq!(types.borrow().field_type(group, b"m", b"v"), None);
             assert_eq!(types.borrow().field_type(group, b"n", b"v"), Some(FieldType::Integer));
         });
+    }
+
+    #[test]
+    fn a_question_beside_a_decision_takes_nothing_from_it() {
+        for seed in 0..200 {
+            let disk = SimDisk::new(seed);
+            disk.slow(20);
+            let registrar = Registrar::new(disk.clone(), Rc::default(), Rc::default(), 1);
+            // About the same group, or about another one whose journal takes its place.
+            let (group, asked_about) = (ShardGroupId(1), ShardGroupId(1 + seed % 2));
+            let fields = ["a", "b", "c"].map(|field| definition("m", field, FieldType::Float));
+            let decisions = async {
+                for field in fields.chunks(1) {
+                    assert_eq!(registrar.register(group, field).await, Ok(field.to_vec()), "seed {seed}");
+                }
+            };
+            let (known, ()) = block_on(zip(registrar.known(asked_about, Vec::new()), decisions));
+            assert_eq!(known, Ok(Vec::new()), "seed {seed}");
+
+            let registrar = Registrar::new(disk.crash(), Rc::default(), Rc::default(), 1);
+            assert_eq!(block_on(registrar.known(group, fields.to_vec())), Ok(fields.to_vec()), "seed {seed}");
+        }
     }
 
     #[test]
