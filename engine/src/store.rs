@@ -26,10 +26,10 @@ mod sweep;
 mod versions;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
@@ -227,7 +227,8 @@ struct Inner<D: Disk> {
     pools: Pools,
     block_cache: Rc<BlockCache>,
     wal: OnceCell<Wal<D>>,
-    shards: RefCell<HashMap<ShardId, Rc<Shard<D>>>>,
+    /// In order, so that what is done shard by shard is the same in every run of a seed.
+    shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
     /// Shards dropped since the start: writes that were under way must not bring them back.
     dropped: RefCell<HashSet<ShardId>>,
     /// Those of them of which nothing is left.

@@ -21,7 +21,7 @@ use tidemark::write::Consistency;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_net::socket::sim::{Faults, Network};
 
-use crate::node::{Around, Node, Place};
+use crate::node::{Around, Node, Place, digest};
 use crate::oracle::random::number;
 use crate::oracle::{Book, Content, Random, Shape, Stored};
 use crate::peers::shown;
@@ -35,7 +35,7 @@ const ROUNDS_MAX: u64 = 4;
 /// Between two loads while something is wrong.
 const PAUSE_MAX_MS: u64 = 20_000;
 
-pub const STACK_BYTES: usize = 64 << 20;
+const STACK_BYTES: usize = 64 << 20;
 
 /// A measurement whose fields nobody knows beforehand.
 const NEW_FIELDS: &str = "new";
@@ -517,8 +517,27 @@ async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
 
 #[test]
 fn a_cluster_keeps_its_word_through_any_fault() {
-    // Futures of a whole cluster are deep.
-    let tested = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(try_seeds);
+    with_a_deep_stack(try_seeds);
+}
+
+#[test]
+fn three_nodes_run_the_same_way_every_time_from_one_seed() {
+    with_a_deep_stack(|| {
+        for seed in 1..=number("TIDEMARK_CLUSTER_SEEDS", 12) {
+            let [first, second] = [(); 2].map(|()| {
+                let world = World::new(seed);
+                let ran = world.simulation.clone().block_on(run(Rc::clone(&world), seed));
+                let disks: Vec<_> = (0..NODES).map(|at| digest(&world.disk(at))).collect();
+                (ran, world.simulation.now_ns(), disks)
+            });
+            assert_eq!(first, second, "seed {seed}");
+        }
+    });
+}
+
+/// Futures of a whole cluster are deep.
+pub fn with_a_deep_stack(test: impl FnOnce() + Send + 'static) {
+    let tested = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(test);
     if let Err(failure) = tested.expect("a thread").join() {
         std::panic::resume_unwind(failure);
     }

@@ -8,7 +8,7 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::SeriesKey;
 use tidemark_engine::store::ShardWrite;
 
-use crate::cluster::{NODES, STACK_BYTES, World};
+use crate::cluster::{NODES, World, with_a_deep_stack};
 use crate::owners::row;
 
 pub const ROWS: i64 = 2_000;
@@ -51,14 +51,10 @@ fn data_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
 }
 
 pub fn simulated<T: Future<Output = ()> + 'static>(test: impl FnOnce(Rc<World>) -> T + Send + 'static) {
-    let run = move || {
+    with_a_deep_stack(move || {
         let world = World::new(1);
         world.simulation.clone().block_on(test(world));
-    };
-    let tested = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(run);
-    if let Err(failure) = tested.expect("a thread").join() {
-        std::panic::resume_unwind(failure);
-    }
+    });
 }
 
 #[test]

@@ -76,8 +76,8 @@ impl Tally {
     }
 }
 
-/// All lives of one seed.
-pub fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
+/// All lives of one seed; what they leave.
+pub fn run(seed: u64, tally: &mut Tally) -> Result<SimDisk, String> {
     let mut random = Random::new(seed);
     let polls_max = if random.below(3) == 0 { 6 } else { 0 };
     let mut disk = SimDisk::with_options(SimOptions { seed, polls_max, capacity_bytes: None });
@@ -119,11 +119,11 @@ pub fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
     }
     // At last everything must be there, settled or not.
     let simulation = Simulation::new(random.next());
-    let one =
-        Life { simulation: simulation.clone(), disk, cores: 2, end: End::Clean, book: Rc::clone(&book) };
+    let (cores, end) = (2, End::Clean);
+    let one = Life { simulation: simulation.clone(), disk: disk.clone(), cores, end, book: Rc::clone(&book) };
     simulation.block_on(one.live(random.next())).map_err(|wrong| format!("the last life: {wrong}"))?;
     tally.acknowledged += book.borrow().certain() as u64;
-    Ok(())
+    Ok(disk)
 }
 
 /// What a life came to.

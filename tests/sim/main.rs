@@ -33,15 +33,28 @@ fn a_node_keeps_its_word_through_any_fault() {
     for seed in first..first + count {
         let run = catch_unwind(AssertUnwindSafe(|| life::run(seed, &mut tally)));
         let failure = match run {
-            Ok(Ok(())) => continue,
+            Ok(Ok(_)) => continue,
             Ok(Err(wrong)) => wrong,
             Err(_) => "a panic, told above".to_owned(),
         };
         panic!(
-            "seed {seed}: {failure}\nreplay: TIDEMARK_SIM_SEED={seed} cargo test --features sim --test sim -- --nocapture"
+            "seed {seed}: {failure}\nreplay: TIDEMARK_SIM_SEED={seed} cargo test --features sim --test sim a_node_keeps -- --nocapture"
         );
     }
     println!("{count} seeds from {first}: {tally:?}");
     // Otherwise the loads are no loads, and the faults never strike.
     assert!(count < 50 || tally.is_rich(), "{tally:?}");
+}
+
+/// Otherwise a failure cannot be replayed, and seeds that pass here may fail elsewhere.
+#[test]
+fn a_node_runs_the_same_way_every_time_from_one_seed() {
+    for seed in 1..=4 {
+        let [first, second] = [(); 2].map(|()| life::run(seed, &mut life::Tally::default()));
+        assert_eq!(
+            first.map(|disk| node::digest(&disk)),
+            second.map(|disk| node::digest(&disk)),
+            "seed {seed}"
+        );
+    }
 }

@@ -2,6 +2,7 @@
 //! are left out.
 
 use std::cell::OnceCell;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -168,6 +169,11 @@ fn config(hints_age: Option<Duration>) -> Rc<Config> {
     });
     let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n".to_owned() + &hints;
     Rc::new(Effective::from_text(&text, |_| None).expect("good text").config().expect("a good configuration"))
+}
+
+/// Differs for disks that were used differently, or hold different bytes.
+pub fn digest(disk: &SimDisk) -> (u64, u64, u64) {
+    (disk.changes(), disk.reads(), BuildHasherDefault::<DefaultHasher>::new().hash_one(disk.files()))
 }
 
 impl Node {
