@@ -1,16 +1,13 @@
 //! Flips bytes of TSM files and cuts them: damage is reported with file and offset, or harmless; never served.
 
-#![cfg(feature = "sim")]
-
-mod tsm_sample;
-
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
 use tidemark_engine::codec::Temperature;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::pace::Pace;
 use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
-use tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
+
+use crate::tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
 
 /// Everything the file says, or the damage.
 fn read(disk: &SimDisk) -> Result<Contents, Error> {

@@ -3,14 +3,13 @@
 //! What was acknowledged is there, what was not is there whole or not at all, and nothing else is. A second cut during
 //! the replay changes nothing of it.
 
-mod support;
-
 use std::cell::RefCell;
 
 use futures_lite::future::{block_on, or};
-use support::workload::{Known, possible, workload};
-use support::{Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write_to};
 use tidemark_engine::disk::sim::{SimDisk, Stopped};
+
+use crate::support::workload::{Known, possible, workload};
+use crate::support::{Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write_to};
 
 /// Changes of the disk from a start until everything is in files, about.
 const STARTS_CHANGES: u64 = 25;
@@ -18,7 +17,7 @@ const STARTS_CHANGES: u64 = 25;
 /// A whole life of a store.
 async fn life(disk: &SimDisk, known: &RefCell<Known>) -> tidemark_engine::Result<()> {
     let store = open(disk, options(0, &[0])).await?;
-    support::beside(&store, async {
+    crate::support::beside(&store, async {
         workload(&store, known).await?;
         store.close(true).await
     })
@@ -85,7 +84,7 @@ fn a_power_cut_soon_after_a_kill_loses_nothing_acknowledged_and_nothing_is_taken
         block_on(or(
             async {
                 if let Ok(store) = open(&disk, options(0, &[0])).await {
-                    let _ = support::beside(&store, settle(&store, 100 * SECOND)).await;
+                    let _ = crate::support::beside(&store, settle(&store, 100 * SECOND)).await;
                 }
             },
             disk.stopped(),
@@ -154,14 +153,14 @@ fn another_number_of_cores_finds_everything() {
                     fields: vec![(0, 10 * round as u8 + n)],
                 })
                 .collect();
-            for write in support::writes_of(&points, version) {
+            for write in crate::support::writes_of(&points, version) {
                 let shard = ShardRef { shard: write.shard, group: write.group };
                 let store = &stores[core_of(shard, cores) as usize];
                 let registrar = &stores[(write.group.0 % cores) as usize];
                 let unknown = store.unknown_fields(write.group, &write.batch);
                 let known = registrar.register_fields(write.group, unknown).await.expect("registers");
                 store.learn_fields(write.group, &known);
-                support::beside(store, store.write(vec![write], SECOND)).await.expect("written");
+                crate::support::beside(store, store.write(vec![write], SECOND)).await.expect("written");
             }
             write_to(&mut model, &points);
         }

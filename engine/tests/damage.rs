@@ -2,17 +2,14 @@
 //!
 //! The files alone have their own tests (journal, corruption.rs, manifest.rs): here it is what the store makes of them.
 
-#![cfg(feature = "sim")]
-
-mod support;
-
 use std::cell::RefCell;
 
 use futures_lite::future::block_on;
-use support::workload::{Known, possible, workload};
-use support::{Model, beside, open, options, read_all, run, tidy};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::{Error, Result};
+
+use crate::support::workload::{Known, possible, workload};
+use crate::support::{Model, beside, open, options, read_all, run, tidy};
 
 /// What a store finds on a disk.
 #[derive(Debug)]

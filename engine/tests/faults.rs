@@ -1,21 +1,18 @@
 //! Every write and every sync of a load fails once: the store says why it takes no more writes, acknowledges nothing
 //! after, goes on reading, and a restart has all that was acknowledged. Every read fails once: nothing wrong is read.
 
-#![cfg(feature = "sim")]
-
-mod support;
-
 use std::cell::RefCell;
 
 use futures_lite::future::block_on;
-use support::workload::{Known, possible, workload};
-use support::{
-    Model, Point, SECOND, beside, open, options, read_all, run, settle, shards, tidy, write, write_to,
-};
 use tidemark_engine::Error;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::DeleteRequest;
+
+use crate::support::workload::{Known, possible, workload};
+use crate::support::{
+    Model, Point, SECOND, beside, open, options, read_all, run, settle, shards, tidy, write, write_to,
+};
 
 /// The load on a disk made to fail; what may be stored after it.
 fn life(disk: &SimDisk) -> RefCell<Known> {

@@ -3,16 +3,13 @@
 //! After a deliberate change of a format, which has a new number, run with `TIDEMARK_GOLDEN=write`, and keep the old file
 //! under its old name.
 
-#![cfg(feature = "sim")]
-
-mod tsm_sample;
-
 use futures_lite::future::block_on;
 use std::path::PathBuf;
 use tidemark_engine::codec::Temperature;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
+
+use crate::tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
 
 fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);

@@ -1,17 +1,18 @@
 //! What a store does when nobody writes, and what it never does behind a writer's back.
 
-mod support;
-
 use std::task::Poll;
 
 use futures_lite::future::{block_on, zip};
-use support::{Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write, write_to};
 use tidemark_engine::Error;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::BatchBuilder;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{FieldType, SeriesKey, TimeRange, Value};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Step, Store, StoreOptions};
+
+use crate::support::{
+    Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write, write_to,
+};
 
 fn points(seed: u8) -> Vec<Point> {
     (0..8)
@@ -269,7 +270,7 @@ fn rows_that_no_cache_takes_are_not_acknowledged() {
         let refused = store.write(vec![write], SECOND).await;
         assert!(matches!(refused, Err(Error::Full { .. })), "{refused:?}");
         assert_eq!((store.stats().points_full, store.stats().points_written), (1, 0));
-        assert!(support::write(&store, &points(1), 2, SECOND).await.is_ok(), "others go on");
+        assert!(crate::support::write(&store, &points(1), 2, SECOND).await.is_ok(), "others go on");
     });
 }
 

@@ -3,19 +3,18 @@
 //! After every step the store must hold exactly what the map does, whatever moved from the WAL to caches and files in
 //! the meantime.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use futures_lite::future::block_on;
 use proptest::prelude::*;
-use support::{
-    Model, Point, SECOND, key, open, options, read_all, run, settle, shards, tidy, write, write_to,
-};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::request::TagFilter;
 use tidemark_engine::store::{DeleteRequest, Store};
+
+use crate::support::{
+    Model, Point, SECOND, key, open, options, read_all, run, settle, shards, tidy, write, write_to,
+};
 
 #[derive(Debug, Clone)]
 enum Operation {

@@ -3,15 +3,10 @@
 //! Events come late, some twice, between snapshots, merges, power cuts and restarts. After each step a scan gives what a plain
 //! map has after the events so far in the order of their versions; so at the end all copies are equal.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use futures_lite::future::{block_on, zip};
 use proptest::prelude::*;
-use support::{
-    Model, Point, SECOND, batch_of, field_type, open, options, run, settle, shard_of, shards, tidy, write_to,
-};
 use tidemark_engine::Result;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::BLOCK_BYTES;
@@ -20,6 +15,10 @@ use tidemark_engine::model::{TimeRange, Version, series_key};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest, ShardRef, TagFilter};
 use tidemark_engine::store::{DeleteRequest, MARK_ALONE, ShardWrite, Store, StoreOptions};
+
+use crate::support::{
+    Model, Point, SECOND, batch_of, field_type, open, options, run, settle, shard_of, shards, tidy, write_to,
+};
 
 #[derive(Debug, Clone)]
 enum Event {

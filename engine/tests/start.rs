@@ -1,12 +1,13 @@
 //! What a start finds in the WAL: it waits for its place in the caches, and nobody notices.
 
-mod support;
-
 use futures_lite::future::block_on;
-use support::{Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write, write_to};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::DeleteRequest;
+
+use crate::support::{
+    Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write, write_to,
+};
 
 /// Rows of both groups and all shards.
 fn points(seed: u8) -> Vec<Point> {

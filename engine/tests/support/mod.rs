@@ -1,6 +1,6 @@
 //! A store on the simulated disk with its tasks run beside the caller, and a way to read everything it has.
 
-#![allow(dead_code, reason = "each test binary uses its part")]
+#![allow(dead_code, reason = "the tests of memory are a program of their own, and use a part")]
 
 pub mod workload;
 

@@ -1,7 +1,5 @@
 //! One TSM file with every kind of thing in it, the same on every run.
 
-#![allow(dead_code, reason = "each test binary uses its part")]
-
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
 use tidemark_engine::codec::Temperature;
