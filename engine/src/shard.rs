@@ -9,13 +9,13 @@
 //! [`ShardView::masks`] gives the spans of one series in one file.
 
 mod cache_view;
-mod held;
+mod reorder_buffer;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 pub use self::cache_view::CacheView;
-use self::held::{Held, Placed};
+use self::reorder_buffer::{Placed, ReorderBuffer};
 use crate::cache::{Entered, Inserted, Places};
 use crate::compact::file::{ShardFile, file_name, is_file_name};
 use crate::compact::manifest::Manifest;
@@ -40,7 +40,7 @@ pub struct Shard<D: Disk> {
     pub(crate) folder: String,
     /// Without what is `held`.
     cache: RefCell<CacheView>,
-    held: RefCell<Held>,
+    held: RefCell<ReorderBuffer>,
     /// Up to which sequence of which WAL entries are in the hot generation, and in the sealed one.
     hot_through: RefCell<Vec<(u64, u64)>>,
     sealed_through: RefCell<Vec<(u64, u64)>>,
@@ -306,7 +306,7 @@ impl<D: Disk> Shard<D> {
     }
 
     /// As [`insert`](Self::insert). Where batches came late just now, some may be held back until more have come, or somebody
-    /// looks: see held.rs.
+    /// looks: see reorder_buffer.rs.
     pub(crate) fn insert_in_order(
         &self,
         batch: Batch,

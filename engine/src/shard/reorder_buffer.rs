@@ -30,13 +30,13 @@ pub(super) struct Placed {
 
 /// Batches in the order in which they belong into the cache.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct ReorderBuffer {
     batches: Vec<Placed>,
     /// So many more are not held.
     pause: u32,
 }
 
-impl Held {
+impl ReorderBuffer {
     /// Bytes of the batches.
     pub fn bytes(&self) -> u64 {
         self.batches.iter().map(|held| held.batch.as_bytes().len() as u64).sum()
