@@ -97,7 +97,7 @@ pub async fn begin<D: Disk>(
         (meta, _) = opened.map_err(told)?;
     }
     let has_data = !data_disk.list("data").await.map_err(told)?.is_empty();
-    let identity = identity(runtime, data_disk, &meta.current(), has_data).await?;
+    let identity = identity(runtime, data_disk, &meta.current(), meta.member(), has_data).await?;
     let start = Start { runtime, meta: &meta, about, identity };
     let known = match &neighbours {
         Some(neighbours) => {
@@ -122,6 +122,7 @@ async fn identity<D: Disk>(
     runtime: &Runtime,
     disk: &D,
     catalogue: &Data,
+    member: u64,
     has_data: bool,
 ) -> Result<Identity> {
     let known = Identity::load(disk).await.map_err(told)?;
@@ -129,6 +130,12 @@ async fn identity<D: Disk>(
         // Without any data the folder is free for another cluster. The same one knows the token, and gives the same id.
         let is_free = !has_data && catalogue.cluster_id != known.cluster;
         return Ok(if is_free { Identity { cluster: 0, node: NodeId(0), ..known } } else { known });
+    }
+    // A first start may have ended when only the catalogue knew who it is: it must not come back as a second node.
+    if let [only] = &catalogue.members[..]
+        && only.member == member
+    {
+        return Ok(Identity { token: only.token, cluster: 0, node: only.node });
     }
     // A catalogue of a release before clusters has the one node there was.
     let first = catalogue.nodes.first().filter(|_| catalogue.members.is_empty());
