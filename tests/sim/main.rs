@@ -7,6 +7,7 @@
 mod cluster;
 mod copies;
 mod deletes;
+mod first_start;
 mod lagging;
 mod life;
 mod node;
