@@ -1,6 +1,7 @@
 //! What joins the cores, made before they start: a mailbox each, and the numbers that all of them see.
 
 use super::Message;
+use super::clock::SharedClock;
 use crate::runtime::Gauges;
 
 /// Numbers that cores read of each other without asking; one per core, unless said otherwise.
@@ -12,7 +13,7 @@ pub(super) struct SharedGauges {
     pub schema_changes: Gauges,
     /// Queries that run.
     pub queries: Gauges,
-    pub clocks: Gauges,
+    pub clock: SharedClock,
     /// Of the node: the clock when all was there to serve.
     pub started: Gauges,
     /// Of the node: the clock that it has on disk.
@@ -37,7 +38,7 @@ impl MeshEnd {
             quiet_connections: Gauges::new(cores),
             schema_changes: Gauges::new(cores),
             queries: Gauges::new(cores),
-            clocks: Gauges::new(cores),
+            clock: SharedClock::new(cores),
             started: Gauges::new(1),
             ceiling: Gauges::new(1),
         };

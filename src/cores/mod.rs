@@ -159,7 +159,7 @@ impl Cores {
             counters: Counters::default(),
             gauges: end.gauges.clone(),
             first_change,
-            clock: Clock::new(end.gauges.clocks.clone(), end.core, node, wall_ns, monotonic_ns),
+            clock: Clock::new(end.gauges.clock.clone(), end.core, node, wall_ns, monotonic_ns),
             replayed_clock: Cell::default(),
             under_way: UnderWay::default(),
             lag: RefCell::default(),
@@ -233,10 +233,7 @@ impl Cores {
 
     /// All that is given a version from now on belongs to this run. Said by one core for all.
     pub fn note_start(&self) {
-        let clock = self.version().0;
-        // The time may not have moved on when another core gives its first version.
-        self.see_clock(clock);
-        self.0.gauges.started.set(0, clock);
+        self.0.gauges.started.set(0, self.version().0);
     }
 
     /// When the former run last wrote anything on this core.

@@ -14,6 +14,7 @@ mod node;
 #[path = "../oracle/mod.rs"]
 mod oracle;
 mod outages;
+mod overwrites;
 mod owners;
 mod peers;
 
