@@ -76,13 +76,38 @@ fn sources(folder: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Code without comments and without what follows `#[cfg(test)]`: tests may use what they like.
+/// Returns the source without comment lines and without test-only items, which may use anything.
+///
+/// Relies on rustfmt: an item ends at the first line that has the indentation of its attribute and ends
+/// with `;`, `}` or `,`.
 fn product_code(text: &str) -> String {
-    text.lines()
-        .take_while(|line| !line.trim_start().starts_with("#[cfg(test)]"))
-        .filter(|line| !line.trim_start().starts_with("//"))
-        .collect::<Vec<_>>()
-        .join("\n")
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let mut code = String::new();
+    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    while let Some(line) = lines.next() {
+        if ["#[cfg(test)]", "#[cfg(all(test,"].iter().any(|start| line.trim_start().starts_with(start)) {
+            lines.find(|next| {
+                let without_comment = next.split(" //").next().unwrap_or_default();
+                indent(next) == indent(line) && without_comment.ends_with([';', '}', ','])
+            });
+        } else {
+            code.extend([line, "\n"]);
+        }
+    }
+    code
+}
+
+#[test]
+fn code_after_a_test_only_item_is_checked() {
+    let check = |text: &str, expected: &str| assert_eq!(product_code(text), expected);
+    check("#[cfg(test)]\nmod tests; // why\nfn a() {}", "fn a() {}\n");
+    check("#[cfg(test)]\n#[allow(x)]\nmod tests {\n    fn t() {\n    }\n}\nfn a() {}", "fn a() {}\n");
+    check(
+        "impl A {\n    #[cfg(test)]\n    fn t(\n        a: u8,\n    ) {\n    }\n    fn a() {}\n}",
+        "impl A {\n    fn a() {}\n}\n",
+    );
+    check("#[cfg(all(test, feature = \"sim\"))]\nmod tests;\nfn a() {}", "fn a() {}\n");
+    check("#[cfg(any(test, unix))]\nfn a() {}", "#[cfg(any(test, unix))]\nfn a() {}\n");
 }
 
 fn floor(module: &str) -> Option<usize> {
@@ -98,8 +123,11 @@ fn modules_use_lower_floors_only() {
         if file.ends_with("tests.rs") {
             continue;
         }
-        for used in product_code(&text).match_indices("crate::").map(|(at, _)| at) {
-            let code = product_code(&text);
+        let code = product_code(&text);
+        if code.contains("crate::{") {
+            wrong.push(format!("{file}: write one `use crate::module` per module, so that each is checked"));
+        }
+        for (used, _) in code.match_indices("crate::") {
             let name: String =
                 code[used + 7..].chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
             let Some(other) = floor(&name) else { continue };
@@ -132,13 +160,10 @@ fn the_executor_is_named_behind_the_doors_only() {
     let mut wrong = Vec::new();
     for folder in ["engine/src", "net/src", "src"] {
         for (file, text) in sources(folder) {
-            let code = product_code(&text);
+            // Our own module has the same name as the crate.
+            let code = product_code(&text).replace("runtime::glommio", "");
             let named = code.contains("use glommio") || code.contains("glommio::");
-            if named
-                && !GLOMMIO.contains(&file.as_str())
-                && !code.contains("runtime::glommio::")
-                && !code.contains("runtime::{glommio")
-            {
+            if named && !code.contains("runtime::{glommio") && !GLOMMIO.contains(&file.as_str()) {
                 wrong.push(file);
             }
         }
@@ -225,7 +250,8 @@ fn paths_named_in_the_docs_exist() {
 #[test]
 fn no_large_file_is_tracked() {
     let listed = std::process::Command::new("git").args(["ls-files"]).current_dir(root()).output();
-    let Ok(listed) = listed else { return };
+    let listed = listed.expect("git runs");
+    assert!(listed.status.success(), "git ls-files: {}", String::from_utf8_lossy(&listed.stderr));
     let wrong: Vec<String> = String::from_utf8_lossy(&listed.stdout)
         .lines()
         .filter(|file| fs::metadata(root().join(file)).is_ok_and(|meta| meta.len() > FILE_BYTES_MAX))
