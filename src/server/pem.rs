@@ -6,25 +6,16 @@ use std::fs;
 use std::path::Path;
 
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 /// An empty `key` stands in the certificate's file.
 pub fn read(provider: &CryptoProvider, certificate: &Path, key: &Path) -> Result<SingleCertAndKey, String> {
     let key = if key.as_os_str().is_empty() { certificate } else { key };
     let chain = certificates(certificate)?;
-    let text = bytes(key)?;
+    let private = private_key(key)?;
     let told = |what: &str| format!("{}: {what}", key.display());
-    let private = match rustls_pemfile::private_key(&mut text.as_slice()) {
-        Ok(Some(private)) => private,
-        Ok(None) if contains(&text, b"ENCRYPTED") => {
-            return Err(told(
-                "the private key is encrypted: write it out with `openssl pkey -in FILE -out NEW`",
-            ));
-        }
-        Ok(None) => return Err(told("there is no private key in it")),
-        Err(error) => return Err(told(&error.to_string())),
-    };
     let key = provider.key_provider.load_private_key(private).map_err(|_| {
         told("the private key cannot be used: RSA of 2048 bits or more, ECDSA (P-256, P-384) and Ed25519 can")
     })?;
@@ -36,17 +27,41 @@ pub fn read(provider: &CryptoProvider, certificate: &Path, key: &Path) -> Result
     Ok(CertifiedKey::new(chain, key).into())
 }
 
+/// Returns the first private key in a PEM file.
+pub fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    let text = bytes(file)?;
+    PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
+        let cause = match error {
+            _ if contains(&text, b"ENCRYPTED") => {
+                "the private key is encrypted: write it out with `openssl pkey -in FILE -out NEW`".to_owned()
+            }
+            pem::Error::NoItemsFound => "there is no private key in it".to_owned(),
+            error => describe(&error),
+        };
+        format!("{}: {cause}", file.display())
+    })
+}
+
+/// Describes a parse error. The library's own texts print the offending line as a list of byte values.
+fn describe(error: &pem::Error) -> String {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => "invalid PEM: the -----END line is missing".to_owned(),
+        pem::Error::IllegalSectionStart { .. } => "invalid PEM: malformed -----BEGIN line".to_owned(),
+        error => format!("invalid PEM: {error}"),
+    }
+}
+
 /// All certificates of a file; at least one.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let told = |what: &str| format!("{}: {what}", file.display());
     let text = bytes(file)?;
-    let found: Result<Vec<_>, _> = rustls_pemfile::certs(&mut text.as_slice()).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if found.is_empty() => {
             Err(told("there is no certificate in it; it must be in PEM form, -----BEGIN CERTIFICATE-----"))
         }
         Ok(found) => Ok(found),
-        Err(error) => Err(told(&error.to_string())),
+        Err(error) => Err(told(&describe(&error))),
     }
 }
 
@@ -121,6 +136,8 @@ VA==
         check(VERSION_1, "", Err("there is no private key in it"));
         check(VERSION_1, OTHER_KEY, Err("the private key cannot be used: RSA of 2048 bits"));
         check(VERSION_1, ENCRYPTED, Err("the private key is encrypted"));
+        check(&VERSION_1[..200], KEY, Err("invalid PEM: the -----END line is missing"));
+        check(&VERSION_1.replace('\n', "\r\n"), &KEY.replace('\n', "\r\n"), Ok(()));
         let localhost = include_str!("../../tests/integration/support/localhost.pem");
         check(VERSION_1, localhost, Err("the certificate belongs to another private key"));
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::version::{TLS12, TLS13};
@@ -121,7 +122,7 @@ impl Rules {
             // A system without any trusts nobody.
             let of_system =
                 SYSTEM_CERTIFICATES.iter().find_map(|file| fs::read(file).ok()).unwrap_or_default();
-            trusted.add_parsable_certificates(rustls_pemfile::certs(&mut of_system.as_slice()).flatten());
+            trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(&of_system).flatten());
         } else {
             let told = |what: String| format!("subscriber.ca-certs {what}");
             let given = pem::certificates(Path::new(ca_certs)).map_err(told)?;
@@ -181,14 +182,7 @@ type Certificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 /// An empty `key` stands in the certificate's file.
 fn certificate_and_key(certificate: &Path, key: &Path) -> Result<Certificate, String> {
     let key = if key.as_os_str().is_empty() { certificate } else { key };
-    let private = rustls_pemfile::private_key(&mut read(key)?.as_slice())
-        .map_err(|error| format!("{}: {error}", key.display()))?
-        .ok_or_else(|| format!("{}: no private key", key.display()))?;
-    Ok((pem::certificates(certificate)?, private))
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| format!("{}: {error}", path.display()))
+    Ok((pem::certificates(certificate)?, pem::private_key(key)?))
 }
 
 /// Believes every server: `insecure-skip-verify`.

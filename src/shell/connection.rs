@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use ureq::Agent;
 use ureq::http::Response;
 use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
@@ -406,7 +408,7 @@ fn trusted_certificates() -> Vec<Certificate<'static>> {
     let named = std::env::var("SSL_CERT_FILE").ok();
     for path in named.iter().map(String::as_str).chain(CERTIFICATE_FILES) {
         let Ok(pem) = std::fs::read(path) else { continue };
-        let found: Vec<_> = rustls_pemfile::certs(&mut pem.as_slice())
+        let found: Vec<_> = CertificateDer::pem_slice_iter(&pem)
             .flatten()
             .map(|der| Certificate::from_der(&der).to_owned())
             .collect();

@@ -4,6 +4,9 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
 use tidemark::cluster::Call;
 use tidemark_net::mux::Refusal;
 use tidemark_net::mux::asking::{Asking, Heard, Question};
@@ -108,14 +111,14 @@ fn with_certificates_only_who_shows_one_is_heard() {
     let file = file.display();
     let node = Node::start(&format!("[nodes]\ncertificate = \"{file}\"\nca = \"{file}\"\n"));
     let port = node_port(&node);
-    let trusted: Vec<_> = rustls_pemfile::certs(&mut LOCALHOST.as_bytes()).flatten().collect();
+    let trusted: Vec<_> = CertificateDer::pem_slice_iter(LOCALHOST.as_bytes()).flatten().collect();
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(trusted.clone());
     let builder =
         rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
     let builder = builder.with_safe_default_protocol_versions().expect("known versions");
     let builder = builder.with_root_certificates(roots);
-    let key = rustls_pemfile::private_key(&mut LOCALHOST.as_bytes()).expect("PEM").expect("a key");
+    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("a key");
     let shown = builder.clone().with_client_auth_cert(trusted, key).expect("a key of the certificate");
     let meet = |config: rustls::ClientConfig| {
         let name = "127.0.0.1".try_into().expect("a name");

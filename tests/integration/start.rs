@@ -8,6 +8,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
 use crate::support::receiver::LOCALHOST;
 use crate::support::{Node, free_port, wait_until};
 
@@ -142,7 +145,7 @@ fn the_log_and_the_certificate_are_opened_anew_when_asked() {
 /// Whether a client that trusts this certificate alone comes to an understanding with a port.
 fn is_shown(port: u16, certificate: &str) -> bool {
     let mut trusted = rustls::RootCertStore::empty();
-    trusted.add_parsable_certificates(rustls_pemfile::certs(&mut certificate.as_bytes()).flatten());
+    trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = builder.expect("known versions").with_root_certificates(trusted).with_no_client_auth();

@@ -5,14 +5,17 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
 use super::TRUE_WITHIN;
 
 /// Certificate and key of 127.0.0.1, PEM.
 pub const LOCALHOST: &str = include_str!("localhost.pem");
 
 fn tls() -> Arc<rustls::ServerConfig> {
-    let chain = rustls_pemfile::certs(&mut LOCALHOST.as_bytes()).flatten().collect();
-    let key = rustls_pemfile::private_key(&mut LOCALHOST.as_bytes()).expect("PEM").expect("a key");
+    let chain = CertificateDer::pem_slice_iter(LOCALHOST.as_bytes()).flatten().collect();
+    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("a key");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider);
     let builder = builder.with_safe_default_protocol_versions().expect("known versions");
