@@ -274,6 +274,9 @@ pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     for (name, help, value) in net {
         push(name, help, &value);
     }
+    push("meta_voters_now", "nodes that vote on metadata changes, reported by core 0", &|core| {
+        core.meta_voters
+    });
     metrics
 }
 

@@ -108,4 +108,6 @@ pub struct CoreStats {
     pub net: NetStats,
     pub body_pool_used: u64,
     pub body_pool_limit: u64,
+    /// Raft voters. Zero on every core but the first, which holds the metadata.
+    pub meta_voters: u64,
 }

@@ -478,6 +478,7 @@ impl<D: Disk> Server<D> {
 
     fn stats(&self) -> CoreStats {
         let mut stats = CoreStats {
+            meta_voters: self.meta.as_ref().map_or(0, |meta| meta.voters() as u64),
             counters: self.cores.counters().values(),
             store: self.store.stats(),
             ..CoreStats::default()

@@ -106,6 +106,8 @@ struct Shared {
     leader: Cell<Leader>,
     /// No other node belongs to the cluster.
     is_alone: Cell<bool>,
+    /// See [`MetaStore::voters`].
+    voters: Cell<usize>,
     /// Others may know already what this one has still to apply.
     is_applying: Cell<bool>,
     refusal: RefCell<Option<Error>>,
@@ -129,6 +131,7 @@ impl MetaStore {
             data: RefCell::new(Arc::clone(&state.catalogue.data)),
             leader: Cell::new(Leader::Unknown),
             is_alone: Cell::new(false),
+            voters: Cell::new(0),
             is_applying: Cell::new(false),
             refusal: RefCell::default(),
             member: state.member,
@@ -176,6 +179,12 @@ impl MetaStore {
     /// Whether this node is the whole cluster.
     pub fn is_alone(&self) -> bool {
         self.shared.is_alone.get()
+    }
+
+    /// Returns the number of Raft voters in the configuration that this node has applied. During a
+    /// membership change, only members that vote both before and after it are counted.
+    pub fn voters(&self) -> usize {
+        self.shared.voters.get()
     }
 
     /// Has the leader, whoever it is, decide a command. The answer comes when this node has applied it.

@@ -108,6 +108,12 @@ fn raw_node(member: u64, applied: u64, log: Log) -> Result<RawNode<Log>> {
     RawNode::new(&config, log, &silent).map_err(|error| Error::Invalid(format!("catalogue: {error}")))
 }
 
+/// Counts the voters, except those that a joint configuration is still adding.
+fn stable_voters(members: &ConfState) -> usize {
+    let before = &members.voters_outgoing;
+    members.voters.iter().filter(|voter| before.is_empty() || before.contains(voter)).count()
+}
+
 fn is_only_voter(members: &ConfState, member: u64) -> bool {
     members.voters == [member] && members.voters_outgoing.is_empty()
 }
@@ -641,5 +647,6 @@ impl<D: Disk> Driver<D> {
         };
         self.shared.leader.set(leader);
         self.shared.is_alone.set(self.is_alone());
+        self.shared.voters.set(stable_voters(&self.members));
     }
 }
