@@ -1,5 +1,7 @@
 //! Three real nodes are one database, whoever of them is gone for a while.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::kill::seed;
@@ -21,6 +23,16 @@ pub fn three_nodes() -> [Node; 3] {
 
 fn have_caught_up(nodes: &[Node; 3]) {
     wait_until("all have caught up", || are_up(nodes));
+}
+
+/// Waits until these nodes know that all three vote. The cluster then survives the loss of any node.
+pub fn wait_for_three_voters<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
+    for node in nodes {
+        wait_until("three nodes vote", || {
+            let metrics = node.client().request("GET", "/metrics", &[], b"").body;
+            metrics.lines().any(|line| line.starts_with("tidemark_meta_voters{") && line.ends_with(" 3"))
+        });
+    }
 }
 
 /// Whether no node knows of one that lacks anything: each answers from its own copies.
@@ -164,8 +176,7 @@ fn a_statement_on_one_node_holds_on_the_next_and_survives_its_leader() {
     let [mut first, second, third] = three_nodes();
     first.client().query("", "CREATE DATABASE d");
     assert_eq!(write(&second, "one", &lines(0)), 204, "the next node knows the database at once");
-    // A little after the third has joined all of them vote.
-    std::thread::sleep(Duration::from_secs(5));
+    wait_for_three_voters([&first, &second, &third]);
     first.kill();
     wait_until("the others decide without it", || {
         second.client().query("", "CREATE DATABASE e");
@@ -216,8 +227,7 @@ fn two_of_three_go_on_after_all_were_killed_and_one_may_have_moved() {
     let mut nodes = three_nodes();
     nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 3");
     assert_eq!(write(&nodes[2], "all", &lines(0)), 204);
-    // All of them vote by then.
-    std::thread::sleep(Duration::from_secs(3));
+    wait_for_three_voters(&nodes);
     nodes.iter_mut().for_each(Node::kill);
     nodes[2].bind_address = format!("127.0.0.1:{}", free_port());
     nodes[0].start_again();
@@ -236,8 +246,7 @@ fn nodes_find_each_other_when_all_of_them_have_new_addresses() {
     let mut nodes = three_nodes();
     nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 1");
     assert_eq!(write(&nodes[2], "all", &lines(0)), 204);
-    // All of them vote by then.
-    std::thread::sleep(Duration::from_secs(3));
+    wait_for_three_voters(&nodes);
     for node in &mut nodes {
         node.kill();
         node.bind_address = format!("127.0.0.1:{}", free_port());
@@ -257,31 +266,33 @@ fn nodes_find_each_other_when_all_of_them_have_new_addresses() {
 fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
     let mut nodes = three_nodes();
     nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 3");
-    // All of them vote by then.
-    std::thread::sleep(Duration::from_secs(3));
-    let mut batches = 0;
-    for at in 0..3 {
+    let batches = AtomicU64::new(0);
+    // The first node restarts last, because it is the only voter until the others have been promoted.
+    for at in (0..3).rev() {
         let others = [1, 2].map(|next| nodes[(at + next) % 3].client());
         std::thread::scope(|scope| {
             let restart = scope.spawn(|| {
                 nodes[at].stop();
                 nodes[at].upgrade();
-                std::thread::sleep(Duration::from_millis(500));
+                // Five batches include one that starts a shard group.
+                let wanted = batches.load(Relaxed) + 5;
+                wait_until("writes succeed while the node is down", || batches.load(Relaxed) >= wanted);
                 nodes[at].start_again();
                 have_caught_up(&nodes);
+                wait_for_three_voters(&nodes[at..]);
             });
             for client in others.iter().cycle().take_while(|_| !restart.is_finished()) {
                 // Every fourth begins a group.
-                let reply = client.write("db=d&precision=s&consistency=quorum", &lines(batches * WEEK / 4));
+                let reply = client
+                    .write("db=d&precision=s&consistency=quorum", &lines(batches.load(Relaxed) * WEEK / 4));
                 assert_eq!(reply.status, 204, "node {} restarts: {}", at + 1, reply.body);
-                batches += 1;
+                batches.fetch_add(1, Relaxed);
                 let answer = client.query("d", COUNT);
                 assert!(!answer.contains("error"), "node {} restarts: {answer}", at + 1);
-                std::thread::sleep(Duration::from_millis(20));
             }
         });
     }
-    let points = format!(",{},", batches * 2_000);
+    let points = format!(",{},", batches.into_inner() * 2_000);
     for node in &nodes {
         wait_until("it has every point", || node.client().query("d", COUNT).contains(&points));
     }
@@ -293,7 +304,7 @@ fn what_is_deleted_while_a_node_is_away_is_not_there_when_it_is_back() {
     first.client().query("", "CREATE DATABASE d WITH REPLICATION 3");
     first.client().query("", "CREATE DATABASE gone WITH REPLICATION 3");
     assert_eq!(write(&first, "all", &lines(0)), 204);
-    std::thread::sleep(Duration::from_secs(3));
+    wait_for_three_voters([&first, &second, &third]);
     second.kill();
     third.client().query("d", "DELETE FROM m WHERE h = 'h3'");
     third.client().query("", "DROP DATABASE gone");
@@ -309,12 +320,13 @@ fn nothing_acknowledged_at_quorum_is_lost_when_nodes_are_killed_in_turn() {
     let (mut random, mut nodes) = (Random::new(seed), three_nodes());
     nodes[0].client().query("", "CREATE DATABASE db WITH REPLICATION 3");
     let clients = nodes.each_ref().map(Node::client);
+    wait_for_three_voters(&nodes);
     let mut load = Load::new(seed).of_a_cluster();
-    load.run_on(&clients, || {
+    load.run_on(&clients, |load| {
         for node in &mut nodes {
-            std::thread::sleep(Duration::from_millis(random.below(1_000)));
+            load.wait_for_acknowledgments(5 + random.below(20));
             node.kill();
-            std::thread::sleep(Duration::from_millis(random.below(1_500)));
+            load.wait_for_acknowledgments(5 + random.below(30));
             node.start_again();
         }
     });

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::are_up;
+use crate::cluster::{are_up, wait_for_three_voters};
 use crate::kill::{configuration, seed};
 use crate::oracle::Random;
 use crate::oracle::random::number;
@@ -62,15 +62,14 @@ fn nothing_acknowledged_at_quorum_is_lost_when_the_network_parts() {
     };
     let nodes = [start(1), start(2), start(3)];
     let clients: Vec<_> = nodes.iter().map(Node::client).collect();
-    // All of them vote a little after the last has joined.
-    std::thread::sleep(Duration::from_secs(3));
+    wait_for_three_voters(&nodes);
     let mut acknowledged = 0;
     for run in 0..runs {
         assert!(!clients[0].query("", "DROP DATABASE db").contains("error"));
         assert!(!clients[0].query("", "CREATE DATABASE db WITH REPLICATION 3").contains("error"));
         let mut load = Load::new(random.next()).of_a_cluster();
         let mut faults = Vec::new();
-        load.run_on(&clients, || {
+        load.run_on(&clients, |_| {
             for _ in 0..FAULTS {
                 std::thread::sleep(Duration::from_millis(random.below(1_000)));
                 faults.push(disturb(&network, &mut random));

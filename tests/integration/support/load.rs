@@ -1,10 +1,10 @@
 //! Writes, overwrites, deletes and queries over HTTP, until the server is interrupted, judged by the oracle.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::Client;
+use super::{Client, wait_until};
 use crate::oracle::{Book, Change, Content, Random, Shape, Stored};
 
 const WRITERS: u64 = 3;
@@ -17,6 +17,7 @@ pub struct Load {
     seed: u64,
     rounds: u64,
     book: Mutex<Book>,
+    acknowledgments: AtomicU64,
     /// Further parameters of writes.
     parameters: &'static str,
     with_deletes: bool,
@@ -25,7 +26,7 @@ pub struct Load {
 impl Load {
     pub fn new(seed: u64) -> Self {
         let book = Mutex::new(Book::new(SHAPE));
-        Self { seed, rounds: 0, book, parameters: "", with_deletes: true }
+        Self { seed, rounds: 0, book, acknowledgments: AtomicU64::new(0), parameters: "", with_deletes: true }
     }
 
     /// The same for nodes that may not reach each other: a delete is refused while one is away.
@@ -35,11 +36,11 @@ impl Load {
 
     /// Writes, overwrites, deletes and asks until `interrupt` has returned; it may kill the server.
     pub fn run(&mut self, client: &Client, interrupt: impl FnOnce()) {
-        self.run_on(std::slice::from_ref(client), interrupt);
+        self.run_on(std::slice::from_ref(client), |_| interrupt());
     }
 
     /// As [`run`](Self::run), each change through any of the nodes.
-    pub fn run_on(&mut self, nodes: &[Client], interrupt: impl FnOnce()) {
+    pub fn run_on(&mut self, nodes: &[Client], interrupt: impl FnOnce(&Self)) {
         self.rounds += 1;
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -52,7 +53,15 @@ impl Load {
             scope.spawn(move || ask_until(nodes, stopped));
             // Also when it panics: the scope waits for all of them.
             let _end = End(&stop);
-            interrupt();
+            interrupt(self);
+        });
+    }
+
+    /// Waits until the running load has had `count` more changes acknowledged.
+    pub fn wait_for_acknowledgments(&self, count: u64) {
+        let wanted = self.acknowledgments.load(Ordering::Relaxed) + count;
+        wait_until("more changes are acknowledged", || {
+            self.acknowledgments.load(Ordering::Relaxed) >= wanted
         });
     }
 
@@ -61,7 +70,10 @@ impl Load {
             let with_deletes = self.with_deletes;
             let change = self.book.lock().expect("no writer panics").begin(writer, with_deletes, &mut random);
             match self.send(&nodes[random.below(nodes.len() as u64) as usize], change) {
-                Some(true) => self.book.lock().expect("no writer panics").acknowledge(change),
+                Some(true) => {
+                    self.book.lock().expect("no writer panics").acknowledge(change);
+                    self.acknowledgments.fetch_add(1, Ordering::Relaxed);
+                }
                 Some(false) => {}
                 // The next one may be there.
                 None if nodes.len() > 1 => std::thread::sleep(Duration::from_millis(10)),
