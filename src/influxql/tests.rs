@@ -27,11 +27,10 @@ fn parameters(json: &serde_json::Value) -> Parameters {
 
 /// Every recorded case: the same canonical text, or the same error. Needs the folder of recorded cases.
 #[test]
+#[ignore = "needs the conformance data: scripts/conformance"]
 fn recorded_cases_are_answered_alike() {
-    let Ok(folder) = std::env::var("TIDEMARK_CONFORMANCE") else {
-        eprintln!("skipped: TIDEMARK_CONFORMANCE is not set");
-        return;
-    };
+    let folder =
+        std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
     let text = std::fs::read_to_string(format!("{folder}/influxql.json")).expect("the recorded cases");
     let cases: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
     let mut failures = Vec::new();

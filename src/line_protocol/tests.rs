@@ -71,11 +71,10 @@ fn parse(body: &str) -> (Collector, Option<String>) {
 
 /// The recorded inputs of InfluxDB's own parser tests give the recorded points and texts.
 #[test]
+#[ignore = "needs the conformance data: scripts/conformance"]
 fn recorded_inputs_give_the_recorded_points_and_errors() {
-    let Ok(folder) = std::env::var("TIDEMARK_CONFORMANCE") else {
-        eprintln!("skipped: TIDEMARK_CONFORMANCE does not name the folder of recorded answers");
-        return;
-    };
+    let folder =
+        std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
     let text = std::fs::read_to_string(format!("{folder}/line_protocol.json")).expect("line_protocol.json");
     let cases: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
     assert!(cases.len() > 100);

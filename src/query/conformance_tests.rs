@@ -117,11 +117,10 @@ fn changes_what_there_is(kind: &str, entry: &Json) -> bool {
 }
 
 #[test]
+#[ignore = "needs the conformance data: scripts/conformance"]
 fn selects_of_the_server_suite_answer_as_influxdb_does() {
-    let Ok(folder) = std::env::var("TIDEMARK_CONFORMANCE") else {
-        println!("skipped: TIDEMARK_CONFORMANCE is not set");
-        return;
-    };
+    let folder =
+        std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
     let text = std::fs::read_to_string(format!("{folder}/server_suite.json")).expect("the suite is readable");
     let cases: Vec<Json> = serde_json::from_str(&text).expect("the suite is JSON");
     let only = std::env::var("TIDEMARK_CONFORMANCE_ONLY").unwrap_or_default();
