@@ -282,13 +282,11 @@ fn a_move_killed_at_any_moment_goes_on_where_it_was() {
 
 /// The service of a package has a user of its own; whoever moves data in for it is root.
 #[test]
+#[ignore = "needs root: scripts/test-long ownership"]
 fn what_root_moves_in_belongs_to_whom_the_folder_belongs_to() {
     const NOBODY: u32 = 65_534;
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path();
-    if fs::metadata(root).expect("there").uid() != 0 {
-        return;
-    }
     source(&root.join("from"));
     // Where this was built may be closed to others.
     fs::copy(env!("CARGO_BIN_EXE_tidemarkd"), root.join("tidemarkd")).expect("copied");
