@@ -367,6 +367,9 @@ impl Executor {
             Statement::Explain(explain) => {
                 let context = self.context(asked, control);
                 let mut explain = explain.clone();
+                if !asked.retention_policy.is_empty() {
+                    use_policy(&mut explain.select, &asked.database, &asked.retention_policy);
+                }
                 normalise::select(&mut explain.select, &inner.environment.meta(), &asked.database)?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
                 query::explain::explain(source, &explain, &context, &clock, sink).await

@@ -91,6 +91,19 @@ fn what_the_server_does_is_remembered_and_told() {
 }
 
 #[test]
+fn explain_uses_the_retention_policy_of_the_request() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db; CREATE RETENTION POLICY week ON db DURATION 1w REPLICATION 1");
+    assert_eq!(client.write("db=db&rp=week", "m v=1").status, 204);
+    let plan = |parameters, text| ask(&client, &[], parameters, text).body;
+    assert_eq!(
+        plan("db=db&rp=week", "EXPLAIN SELECT v FROM m"),
+        plan("db=db", "EXPLAIN SELECT v FROM week.m")
+    );
+}
+
+#[test]
 fn a_request_that_only_reads_changes_nothing() {
     let node = Node::start("");
     let client = node.client();
