@@ -44,7 +44,7 @@ pub use mesh::MeshEnd;
 use mesh::SharedGauges;
 pub use request::{
     CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered, SenderCount,
-    StatementStats, TaggedStats, Warning,
+    StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
 pub use serve::contents::ContentNow;

@@ -158,6 +158,17 @@ pub struct StatementStats {
     pub memory_bytes: u64,
     /// When the last one ended, ms.
     pub last_ms: i64,
+    /// The slowest run that can be repeated.
+    pub example: Option<StatementExample>,
+}
+
+/// One run of a statement, with its literals.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StatementExample {
+    pub text: String,
+    /// The request's retention policy; empty for the default.
+    pub retention_policy: String,
+    pub took_ns: u64,
 }
 
 /// A line that was refused.

@@ -151,6 +151,17 @@ pub fn is_change(statement: &Statement) -> bool {
     }
 }
 
+/// Whether a statement's text contains a password.
+pub fn has_secret(statement: &Statement) -> bool {
+    match statement {
+        Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
+        Statement::CreateSubscription(create) => {
+            create.destinations.iter().any(|url| url.contains(['@', '?']))
+        }
+        _ => false,
+    }
+}
+
 impl Executor {
     /// `query_bytes` is the core's memory for queries.
     pub fn new(cores: Cores, config: &Rc<Config>, writer: Rc<Writer<Owners>>, query_bytes: u64) -> Self {
@@ -306,11 +317,10 @@ impl Executor {
             let (memory_bytes, is_failed) = (control.peak_bytes(), result.is_err());
             let ended_ms = runtime.wall_ns() / 1_000_000;
             let text = beginning(statement, COUNTED_BYTES_MAX);
-            inner.statistics.note(
-                &asked.database,
-                &text,
-                &Run { took_ns, memory_bytes, is_failed, ended_ms },
-            );
+            let retention_policy = &asked.retention_policy;
+            let run = Run { retention_policy, took_ns, memory_bytes, is_failed, ended_ms };
+            let example = || (!has_secret(statement)).then(|| shown(statement));
+            inner.statistics.note(&asked.database, &text, &run, example);
         }
         if inner.log_after.is_some_and(|after| took_ns > after.as_nanos() as u64) {
             let (took_ms, memory_bytes) = (took_ns / 1_000_000, control.peak_bytes());

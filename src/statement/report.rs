@@ -107,10 +107,11 @@ async fn statements(cores: &Cores) -> Value {
         (0..cores.count()).map(|core| async move { cores.statement_stats(core).await.unwrap_or_default() });
     let all = merged(together(asked.collect()).await.into_iter().flatten());
     let told = all.into_iter().take(STATEMENTS_TOLD_MAX).map(|stats| {
+        let example = stats.example.map(|one| json!({ "q": one.text, "rp": one.retention_policy }));
         json!({
             "text": stats.text, "database": stats.database, "calls": stats.calls, "errors": stats.errors,
             "total_ns": stats.total_ns, "longest_ns": stats.longest_ns, "memory": stats.memory_bytes,
-            "last": stats.last_ms,
+            "last": stats.last_ms, "example": example,
         })
     });
     told.collect()

@@ -4,11 +4,14 @@ use std::cell::RefCell;
 
 use hashbrown::HashMap;
 
-use crate::cores::StatementStats;
+use crate::cores::{StatementExample, StatementStats};
 use crate::influxql::without_literals;
 
 /// Texts kept on a core. When there are more, the one that cost least so far makes room: what keeps the server busy stays.
 const STATEMENTS_MAX: usize = 500;
+
+/// Longest example. It bounds the examples of a core to 2 MB.
+const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Default)]
 pub struct Statistics {
@@ -17,7 +20,8 @@ pub struct Statistics {
 }
 
 /// How one statement went.
-pub struct Run {
+pub struct Run<'a> {
+    pub retention_policy: &'a str,
     pub took_ns: u64,
     pub memory_bytes: u64,
     pub is_failed: bool,
@@ -25,8 +29,9 @@ pub struct Run {
 }
 
 impl Statistics {
-    /// `text` is the statement as lists show it.
-    pub fn note(&self, database: &str, text: &str, run: &Run) {
+    /// `text` is the statement as lists show it. `example` returns its complete text, or `None` if that
+    /// must not be kept; it is called only for a run that is slower than the stored example.
+    pub fn note(&self, database: &str, text: &str, run: &Run, example: impl FnOnce() -> Option<String>) {
         let mut known = self.known.borrow_mut();
         let key = (database.to_owned(), without_literals(text));
         if known.len() >= STATEMENTS_MAX && !known.contains_key(&key) {
@@ -44,6 +49,12 @@ impl Statistics {
         stats.longest_ns = stats.longest_ns.max(run.took_ns);
         stats.memory_bytes = stats.memory_bytes.max(run.memory_bytes);
         stats.last_ms = stats.last_ms.max(run.ended_ms);
+        if stats.example.as_ref().is_none_or(|known| known.took_ns < run.took_ns)
+            && let Some(text) = example().filter(|text| text.len() <= EXAMPLE_BYTES_MAX)
+        {
+            let retention_policy = run.retention_policy.to_owned();
+            stats.example = Some(StatementExample { text, retention_policy, took_ns: run.took_ns });
+        }
     }
 
     pub fn list(&self) -> Vec<StatementStats> {
@@ -65,6 +76,8 @@ pub fn merged(of_cores: impl IntoIterator<Item = StatementStats>) -> Vec<Stateme
                 sum.longest_ns = sum.longest_ns.max(stats.longest_ns);
                 sum.memory_bytes = sum.memory_bytes.max(stats.memory_bytes);
                 sum.last_ms = sum.last_ms.max(stats.last_ms);
+                sum.example =
+                    sum.example.take().into_iter().chain(stats.example).max_by_key(|one| one.took_ns);
             }
         }
     }
@@ -77,17 +90,22 @@ pub fn merged(of_cores: impl IntoIterator<Item = StatementStats>) -> Vec<Stateme
 mod tests {
     use super::*;
 
-    fn run(took_ns: u64, is_failed: bool) -> Run {
-        Run { took_ns, memory_bytes: took_ns * 2, is_failed, ended_ms: took_ns as i64 }
+    fn run(took_ns: u64, is_failed: bool) -> Run<'static> {
+        Run { retention_policy: "", took_ns, memory_bytes: took_ns * 2, is_failed, ended_ms: took_ns as i64 }
     }
 
     #[test]
     fn statements_that_differ_in_literals_alone_are_one() {
         let (one, other) = (Statistics::default(), Statistics::default());
-        one.note("db", "SELECT v FROM m WHERE host = 'a' AND time > now() - 1h", &run(10, false));
-        one.note("db", "SELECT v FROM m WHERE host = 'b' AND time > now() - 5m", &run(30, true));
-        other.note("db", "SELECT v FROM m WHERE host = 'c' AND time > now() - 5m", &run(20, false));
-        other.note("db", "SHOW DATABASES", &run(1, false));
+        let slowest = "SELECT v FROM m WHERE host = 'b' AND time > now() - 5m";
+        for (statistics, text, run) in [
+            (&one, "SELECT v FROM m WHERE host = 'a' AND time > now() - 1h", run(10, false)),
+            (&one, slowest, run(30, true)),
+            (&other, "SELECT v FROM m WHERE host = 'c' AND time > now() - 5m", run(20, false)),
+            (&other, "SHOW DATABASES", run(1, false)),
+        ] {
+            statistics.note("db", text, &run, || Some(text.to_owned()));
+        }
         let all = merged(one.list().into_iter().chain(other.list()));
         let want = StatementStats {
             text: "SELECT v FROM m WHERE host = ? AND time > now() - ?".into(),
@@ -98,6 +116,11 @@ mod tests {
             longest_ns: 30,
             memory_bytes: 60,
             last_ms: 30,
+            example: Some(StatementExample {
+                text: slowest.into(),
+                retention_policy: "".into(),
+                took_ns: 30,
+            }),
         };
         assert_eq!((all.len(), &all[0]), (2, &want));
     }
@@ -106,7 +129,7 @@ mod tests {
     fn what_cost_least_makes_room() {
         let statistics = Statistics::default();
         for at in 0..STATEMENTS_MAX as u64 + 10 {
-            statistics.note("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false));
+            statistics.note("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false), || None);
         }
         let all = merged(statistics.list());
         assert_eq!((all.len(), all[0].total_ns), (STATEMENTS_MAX, 1_000));

@@ -91,6 +91,23 @@ fn what_the_server_does_is_remembered_and_told() {
 }
 
 #[test]
+fn top_statements_have_examples_without_passwords() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db WITH NAME week; CREATE USER eva WITH PASSWORD 'hunter2'");
+    // The retention policy does not exist, so the subscription is counted but never contacts its destination.
+    ask(&client, &[], "", "CREATE SUBSCRIPTION s ON db.none DESTINATIONS ALL 'http://u:hunter2@127.0.0.1:1'");
+    ask(&client, &[], "db=db&rp=week", "SELECT v FROM m WHERE host = 'a'");
+    let statements = told(&client, &[], "/ui/api/statements")[0]["told"].take();
+    assert!(!statements.to_string().contains("hunter2"), "{statements}");
+    let example = serde_json::json!({ "q": "SELECT v FROM m WHERE host = 'a'", "rp": "week" });
+    assert!(
+        statements.as_array().expect("a list").iter().any(|one| one["example"] == example),
+        "{statements}"
+    );
+}
+
+#[test]
 fn explain_uses_the_retention_policy_of_the_request() {
     let node = Node::start("");
     let client = node.client();
