@@ -151,10 +151,11 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<Answer>> {
     let (method, path) = (&parts.method, parts.uri.path());
     let mut allowed = Vec::new();
     if has_console && console::serves(path, &parts.headers) {
-        if [Method::GET, Method::HEAD].contains(method) {
+        let methods = console::methods(path);
+        if methods.contains(method) {
             return Ok(if path.starts_with(console::API) { Route::ConsoleApi } else { Route::Console });
         }
-        allowed.extend(["GET", "HEAD"]);
+        allowed.extend(methods.iter().map(Method::as_str));
     }
     for (known, methods, route) in ROUTES {
         if known == path {
@@ -306,7 +307,7 @@ impl Http {
             Route::PrometheusWrite => self.prometheus_write(head, body).await,
             Route::PrometheusRead => self.prometheus_read(head, body).await,
             Route::Console => self.console_file(head),
-            Route::ConsoleApi => self.console_api(head).await,
+            Route::ConsoleApi => self.console_api(head, body).await,
             Route::Moving => self.moving(head, body).await,
             Route::FluxOff => Err(ApiError::forbidden(
                 "Flux query service disabled. Flux is not part of this server: ask /query in InfluxQL.",

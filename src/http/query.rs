@@ -36,7 +36,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 const PIECES_AHEAD: usize = 2;
 
 /// Bytes of a query's text up to which it is read in well under a millisecond.
-const PARSED_HERE_MAX: usize = 32 << 10;
+pub(super) const PARSED_HERE_MAX: usize = 32 << 10;
 
 /// Statements of a request that are short ones, unless they work for long themselves. Each is mostly done by other tasks: two thousand in
 /// a row kept writes waiting for turns three times as long until a request had worked enough by itself, a third of a second.
@@ -188,7 +188,7 @@ impl Http {
     }
 
     /// The parameters of a form; `None` when the body is none.
-    async fn form(&self, head: &Head, body: RequestBody) -> Result<Option<Parameters>, ApiError> {
+    pub(super) async fn form(&self, head: &Head, body: RequestBody) -> Result<Option<Parameters>, ApiError> {
         let content_type = head.header(CONTENT_TYPE);
         let kind = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         match kind.as_str() {
@@ -233,7 +233,7 @@ fn multipart(body: &[u8], boundary: &str) -> Parameters {
 }
 
 /// Bound parameters out of a JSON object.
-fn bound(text: &str) -> Result<Bound, String> {
+pub(super) fn bound(text: &str) -> Result<Bound, String> {
     if text.is_empty() {
         return Ok(Bound::new());
     }

@@ -91,6 +91,27 @@ fn what_the_server_does_is_remembered_and_told() {
 }
 
 #[test]
+fn parsing_needs_a_user_and_executes_nothing() {
+    let node = Node::start("auth-enabled = true");
+    let client = node.client();
+    let parse = |credentials: &str, text: &str| {
+        let headers = [("Content-Type", "application/x-www-form-urlencoded"), ("Authorization", credentials)];
+        client.request("POST", "/ui/api/parse", &headers, format!("q={}", encode(text)).as_bytes())
+    };
+    assert_eq!(parse("", "SHOW DATABASES").status, 403);
+    ask(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    assert_eq!(parse("", "SHOW DATABASES").status, 401);
+    // The padding takes the text past the size that is parsed on the core.
+    for padding in [0, 40_000] {
+        let reply = parse("Token root:x", &format!("/* {} */ DROP USER root", "x".repeat(padding)));
+        assert!(reply.status == 200 && reply.body.contains(r#""effect":"destructive""#), "{reply:?}");
+    }
+    let invalid = parse("Token root:x", "SELECT v FORM m");
+    assert!(invalid.status == 400 && invalid.body.contains("error parsing query: found FORM"), "{invalid:?}");
+    assert_eq!(client.request("GET", "/ui/api/parse", &[], b"").status, 405);
+}
+
+#[test]
 fn top_statements_have_examples_without_passwords() {
     let node = Node::start("");
     let client = node.client();

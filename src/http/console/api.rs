@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use http::Response;
 use serde_json::{Map, Value, json};
-use tidemark_net::http1::Answer;
+use tidemark_net::http1::{Answer, RequestBody};
 
 use super::super::reply::{self, JSON};
 use super::super::{Head, Http};
@@ -18,11 +18,19 @@ impl Http {
     pub(in crate::http) async fn console_api(
         self: &Rc<Self>,
         head: &Head,
+        body: RequestBody,
     ) -> Result<Response<Answer>, ApiError> {
         let name = head.parts.uri.path().strip_prefix(FOLDER).unwrap_or_default();
         let user = self.authenticate(head).await?;
         let topic = match name {
             "me" => return Ok(reply::whole(200, JSON, self.me(user.as_ref()).to_string())),
+            "parse" if self.config.http.auth_enabled && user.is_none() => {
+                return Err(ApiError::forbidden("create admin user first or disable authentication"));
+            }
+            "parse" => {
+                let description = self.describe_query(head, body).await?;
+                return Ok(reply::whole(200, JSON, json!(description).to_string()));
+            }
             "health" => {
                 let since_ms = head.parameters.get("since").parse().unwrap_or_default();
                 Topic::Health { since_ms }

@@ -4,9 +4,10 @@
 //! files are open to all, as they name nothing; what the page shows it asks for with its user's rights.
 
 mod api;
+mod parse;
 
 use http::header::{self, HeaderMap, HeaderValue};
-use http::{Response, StatusCode};
+use http::{Method, Response, StatusCode};
 use tidemark_net::http1::Answer;
 
 use super::{Head, Http, reply};
@@ -60,6 +61,14 @@ pub fn serves(path: &str, headers: &HeaderMap) -> bool {
         value.is_some_and(|value| value.contains(kind))
     };
     path.starts_with(FOLDER) || path == "/ui" || (path == "/" && accepts("text/html"))
+}
+
+/// Returns the methods that a path of the console accepts. A query is posted, because it may hold a password.
+pub fn methods(path: &str) -> &'static [Method] {
+    match path.strip_prefix(API) {
+        Some("parse") => &[Method::POST],
+        _ => &[Method::GET, Method::HEAD],
+    }
 }
 
 impl Http {

@@ -1,0 +1,199 @@
+//! `POST /ui/api/parse`: describes a query without executing it, so that the console needs no parser.
+//!
+//! The response depends only on the request and the clock. It reveals nothing about stored data, so every
+//! authenticated user may call the route.
+
+use serde::Serialize;
+use tidemark_net::http1::RequestBody;
+
+use super::super::query::{PARSED_HERE_MAX, bound};
+use super::super::{Head, Http};
+use crate::error::ApiError;
+use crate::influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
+use crate::query::plan::condition::{self, Bounds, Clock};
+use crate::statement::executor::{has_secret, is_change};
+use crate::time_zone::Zone;
+
+/// What running a statement does, in increasing order of risk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Effect {
+    Read,
+    Change,
+    /// The console asks for confirmation first.
+    Destructive,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Description {
+    /// The highest risk among the statements.
+    effect: Effect,
+    /// Whether the text must stay out of the browser's address bar and history.
+    has_secret: bool,
+    /// The first measurement that a SELECT reads, as InfluxQL.
+    source: Option<String>,
+    /// The time range that the rows span, in ms. A side is `None` if only the rows can tell.
+    from: Option<i64>,
+    to: Option<i64>,
+}
+
+impl Http {
+    /// Describes the query in the form parameters `q` and `params`. Errors match those of `/query`.
+    pub(super) async fn describe_query(
+        &self,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Description, ApiError> {
+        let form = self.form(head, body).await?.unwrap_or_default();
+        let text = form.get("q").trim_start_matches('\u{feff}').trim().to_owned();
+        let parameters = bound(form.get("params"))
+            .map_err(|error| ApiError::bad_request(format!("error parsing query parameters: {error}")))?;
+        let runtime = self.cores.runtime();
+        let now = runtime.wall_ns();
+        let description = if text.len() <= PARSED_HERE_MAX {
+            describe(&text, &parameters, now)
+        } else {
+            let description = runtime.offload(move || describe(&text, &parameters, now)).await;
+            description.ok_or_else(|| ApiError::overload("too many long queries at once"))?
+        };
+        description.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
+    }
+}
+
+fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<Description, String> {
+    let statements = parse_query(text, parameters).map_err(|error| error.to_string())?.statements;
+    let selects = || {
+        statements.iter().filter_map(|statement| match statement {
+            Statement::Select(select) => Some(&**select),
+            _ => None,
+        })
+    };
+    let range = union(selects().map(|select| time_range(select, now)));
+    let to_ms = |ns: i64| ns.div_euclid(1_000_000);
+    Ok(Description {
+        effect: statements.iter().map(effect).max().unwrap_or(Effect::Read),
+        has_secret: statements.iter().any(has_secret),
+        source: selects().find_map(first_source),
+        from: range.min.map(to_ms),
+        to: range.max.map(to_ms),
+    })
+}
+
+/// A change counts as destructive unless it is listed here, so a new kind of statement asks for confirmation.
+fn effect(statement: &Statement) -> Effect {
+    use Statement::*;
+    match statement {
+        _ if !is_change(statement) => Effect::Read,
+        Select(_)
+        | CreateDatabase(_)
+        | CreateRetentionPolicy(_)
+        | CreateContinuousQuery(_)
+        | CreateSubscription(_)
+        | CreateUser { .. }
+        | SetPassword { .. }
+        | Grant { .. }
+        | GrantAdmin { .. } => Effect::Change,
+        _ => Effect::Destructive,
+    }
+}
+
+fn first_source(select: &SelectStatement) -> Option<String> {
+    match select.sources.first()? {
+        Source::Measurement(measurement) => Some(measurement.to_string()),
+        // The parser bounds the nesting.
+        Source::Subquery(inner) => first_source(inner),
+    }
+}
+
+/// Returns the time bounds of a SELECT and its subqueries. With a LIMIT, the rows may cover any small part of
+/// that range, so there are no bounds. An invalid condition has none either; `/query` reports its error.
+fn time_range(select: &SelectStatement, now: i64) -> Bounds {
+    if select.limit > 0 {
+        return Bounds::default();
+    }
+    let clock = Clock { now, zone: select.time_zone.as_deref().and_then(Zone::named) };
+    let own = condition::split(select.condition.as_deref(), clock).map(|(_, own)| own).unwrap_or_default();
+    let sources = union(select.sources.iter().map(|source| match source {
+        Source::Measurement(_) => Bounds::default(),
+        Source::Subquery(inner) => time_range(inner, now),
+    }));
+    Bounds {
+        min: own.min.into_iter().chain(sources.min).max(),
+        max: own.max.into_iter().chain(sources.max).min(),
+    }
+}
+
+/// Returns the smallest range that contains all of the ranges.
+fn union(ranges: impl Iterator<Item = Bounds>) -> Bounds {
+    let widen = |a: Bounds, b: Bounds| Bounds {
+        min: a.min.zip(b.min).map(|(a, b)| a.min(b)),
+        max: a.max.zip(b.max).map(|(a, b)| a.max(b)),
+    };
+    ranges.reduce(widen).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: i64 = 100_000;
+
+    fn described(text: &str) -> Description {
+        describe(text, &Parameters::new(), NOW_MS * 1_000_000).expect("the query parses")
+    }
+
+    #[test]
+    fn the_effect_ignores_comments_strings_and_names() {
+        for (text, expected) in [
+            ("/* x */ DROP DATABASE d", Effect::Destructive),
+            ("-- x\nDELETE FROM m", Effect::Destructive),
+            ("SHOW DATABASES; /* ; */ KILL QUERY 1", Effect::Destructive),
+            ("ALTER RETENTION POLICY p ON d DURATION 1h", Effect::Destructive),
+            ("REVOKE ALL ON d FROM u", Effect::Destructive),
+            ("CREATE DATABASE d", Effect::Change),
+            ("SELECT v INTO n FROM m", Effect::Change),
+            ("SELECT v FROM m WHERE s = 'logged into'", Effect::Read),
+            ("SELECT \"into\" FROM m WHERE s = '; drop it'", Effect::Read),
+            ("/* x */ EXPLAIN SELECT v FROM m", Effect::Read),
+        ] {
+            assert_eq!(described(text).effect, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_credentials_count_as_secrets() {
+        for (text, expected) in [
+            ("SHOW USERS; CREATE USER u WITH PASSWORD 'x'", true),
+            ("SET PASSWORD FOR u = 'x'", true),
+            ("CREATE SUBSCRIPTION s ON d.p DESTINATIONS ALL 'http://u:x@host:8086'", true),
+            ("CREATE SUBSCRIPTION s ON d.p DESTINATIONS ALL 'http://host:8086'", false),
+            ("SELECT v FROM m WHERE s = 'wrong password'", false),
+        ] {
+            assert_eq!(described(text).has_secret, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_time_range_covers_all_statements_and_subqueries() {
+        for (text, from, to) in [
+            ("SELECT v FROM m", None, None),
+            ("SELECT v FROM m WHERE time >= now() - 10s", Some(NOW_MS - 10_000), None),
+            ("SELECT v FROM m WHERE time >= 1s AND time <= 2s", Some(1_000), Some(2_000)),
+            ("SELECT v FROM m WHERE time >= 1s AND time <= 2s LIMIT 5", None, None),
+            ("SELECT v FROM (SELECT v FROM m WHERE time >= 2s) WHERE time <= 3s", Some(2_000), Some(3_000)),
+            ("SELECT v FROM m WHERE time = 1s; SELECT v FROM m WHERE time >= 5s", Some(1_000), None),
+            ("SELECT v FROM m WHERE time >= '1970-01-02' tz('Asia/Tokyo')", Some(15 * 3_600_000), None),
+            ("SELECT v FROM m WHERE time != 1s", None, None),
+        ] {
+            let description = described(text);
+            assert_eq!((description.from, description.to), (from, to), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_source_keeps_its_retention_policy() {
+        let source = described("SELECT v FROM (SELECT v FROM \"week\".\"a b\")").source;
+        assert_eq!(source.as_deref(), Some("week.\"a b\""));
+    }
+}
