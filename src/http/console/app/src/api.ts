@@ -1,7 +1,8 @@
 // What the server is asked, and how its answers become series.
 import { signal } from '@preact/signals'
 
-export type Value = number | string | boolean | null
+/** A bigint is an integer that a number cannot hold exactly. */
+export type Value = number | bigint | string | boolean | null
 export type Series = { statement?: number; name: string; tags?: Record<string, string>; columns: string[]; values: Value[][] }
 export type Answer = { series: Series[]; rows: number; ms: number; bytes: number; isCut: boolean; notes: string[] }
 export class Refused extends Error {
@@ -55,8 +56,8 @@ function lookForServer() {
 }
 
 /** Asks for JSON of the console's own routes. */
-export async function tell<T>(topic: string): Promise<T> {
-  const reply = await send('ui/api/' + topic)
+export async function tell<T>(topic: string, init?: RequestInit): Promise<T> {
+  const reply = await send('ui/api/' + topic, init)
   if (!reply.ok) throw await refusal(reply)
   return reply.json()
 }
@@ -86,6 +87,8 @@ function leave() {
 
 export type Asked = {
   db?: string
+  /** The retention policy of measurements that name none. */
+  rp?: string
   /** Bound to `$name` in the query. */
   params?: object
   signal?: AbortSignal
@@ -101,6 +104,7 @@ export type Asked = {
 export function parametersOf(q: string, asked: Asked) {
   const body = new URLSearchParams({ q })
   if (asked.db) body.set('db', asked.db)
+  if (asked.rp) body.set('rp', asked.rp)
   if (asked.params) body.set('params', JSON.stringify(asked.params))
   if (asked.isReadOnly) body.set('readonly', 'true')
   return body
@@ -157,7 +161,7 @@ export class Joined implements Answer {
 
   take(line: string) {
     if (!line.trim()) return
-    const part = JSON.parse(withExactIntegers(line))
+    const part = parseExact(line)
     if (part.error) throw new Refused(part.error, this.status)
     for (const result of part.results ?? []) {
       if (result.error) throw new Refused(result.error, this.status)
@@ -177,16 +181,23 @@ export class Joined implements Answer {
   }
 }
 
-/** Integers beyond 2^53 would lose digits: they become texts. */
-export function withExactIntegers(json: string): string {
-  if (!/[[,:]-?\d{16,}[,\]}]/.test(json)) return json
-  return json.replace(/"(?:[^"\\]|\\.)*"|-?\d+(?:\.\d+)?(?:[eE][+-]?\d+)?/g, token =>
-    /^-?\d{16,}$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${token}"` : token)
+/** Parses JSON, with bigints for the integers beyond 2^53, which would lose digits as numbers. */
+export function parseExact(json: string) {
+  if (!/[[,:]-?\d{16,}[,\]}]/.test(json)) return JSON.parse(json)
+  // An empty key marks them, because no tag with a value has an empty name.
+  const marked = json.replace(/"(?:[^"\\]|\\.)*"|-?\d+(?:\.\d+)?(?:[eE][+-]?\d+)?/g, token =>
+    /^-?\d{16,}$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"":"${token}"}` : token)
+  return JSON.parse(marked, (_, value) => (value?.[''] ? BigInt(value['']) : value))
 }
 
-/** What may run because somebody opened a link: it shows, and changes nothing. The server is told to see to that as well. */
-export const isHarmless = (q: string) =>
-  q.split(';').every(statement => /^\s*(--.*\n\s*)*(select|show|explain|$)/i.test(statement)) && !/\binto\b/i.test(q)
+/** What the server's parser found in a query. The fields are documented in `src/http/console/parse.rs`. */
+export type Parsed = {
+  effect: 'read' | 'change' | 'destructive'; hasSecret: boolean; source: string | null; from: number | null; to: number | null
+}
+
+/** Has the server parse a query without executing it. An invalid query rejects with its parse error. */
+export const parseQuery = (q: string, params: object, signal: AbortSignal) =>
+  tell<Parsed>('parse', { method: 'POST', body: parametersOf(q, { params }), signal })
 
 /** One column of an answer. */
 export async function column(q: string, db?: string, at = 0): Promise<string[]> {

@@ -19,6 +19,8 @@ type ChartProps = {
 
 const MANY = 30
 const DRAG_MIN_PX = 6
+/** A segment narrower than this is drawn as a dot, because its line would be invisible. */
+const SEGMENT_MIN_PX = 2
 
 const day = 86_400
 const TIMES = [
@@ -60,13 +62,15 @@ export function Chart(props: ChartProps) {
     }
 
     // What is drawn solid lacks the last point of an open window; it is joined to it by dashes.
-    const solid = (line: Line) => (props.isOpen && line.values.length > 1 ? [...line.values.slice(0, -1), null] : line.values)
+    const solid = (line: Line) =>
+      (props.isOpen && line.segments.at(-1)?.[0] !== x.length - 1 ? [...line.values.slice(0, -1), null] : line.values)
     const drawOpen = (chart: uPlot, at: number) => {
       const line = lines[at - 1]
       const end = x.length - 1
       if (!props.isOpen || end < 1 || !line || !chart.series[at].show) return
       const [before, last] = [line.values[end - 1], line.values[end]]
-      if (before === null || last === null) return
+      const segment = line.segments.at(-1)
+      if (before == null || last == null || segment?.[0] === end) return
       const { ctx } = chart
       const ratio = uPlot.pxRatio
       ctx.save()
@@ -81,6 +85,14 @@ export function Chart(props: ChartProps) {
       ctx.lineTo(chart.valToPos(x[end], 'x', true), chart.valToPos(last, 'y', true))
       ctx.stroke()
       ctx.restore()
+    }
+
+    const pixel = (chart: uPlot, at: number) => Math.round(chart.valToPos(x[at], 'x', true))
+    const gaps = ({ segments }: Line) => (chart: uPlot) =>
+      segments.slice(1).map(([first], at): [number, number] => [pixel(chart, segments[at][1]), pixel(chart, first)])
+    const dots = ({ segments }: Line) => (chart: uPlot, _: number, showsAll: boolean) => {
+      const narrow = segments.filter(([first, last]) => pixel(chart, last) - pixel(chart, first) < SEGMENT_MIN_PX)
+      return showsAll || !narrow.length ? null : narrow.map(([first]) => first)
     }
 
     const chart = new uPlot({
@@ -102,8 +114,8 @@ export function Chart(props: ChartProps) {
       series: [
         {},
         ...lines.map((line, at) => ({
-          label: line.label, stroke: line.color, width: isThin ? 1.1 : 1.6, show: !hidden.has(at), spanGaps: false,
-          points: { show: line.values.length * 14 < box.clientWidth },
+          label: line.label, stroke: line.color, width: isThin ? 1.1 : 1.6, show: !hidden.has(at), gaps: gaps(line),
+          points: { show: line.values.length * 14 < box.clientWidth, filter: dots(line) },
         })),
       ],
       hooks: {

@@ -21,7 +21,9 @@ const CALLS: Record<string, string> = {
   integral: 'area under the curve', elapsed: 'time between rows', holt_winters: 'forecast',
 }
 
-const PARAMETERS: [string, string][] = [['$from', 'start of the range'], ['$to', 'its end'], ['$step', 'window that fits the chart']]
+const PARAMETERS: [string, string][] = [
+  ['$from', 'start of the range'], ['$to', 'its end'], ['$step', 'window that fits the chart'], ['$timeFilter', 'the range, as in Grafana'],
+]
 
 const words = new Set(WORDS)
 
@@ -32,6 +34,7 @@ export const influxql = StreamLanguage.define({
       stream.skipToEnd()
       return 'comment'
     }
+    if (stream.match(/^\/\*.*?\*\//)) return 'comment'
     if (stream.match(/^"(?:\\.|[^"\\])*"?/)) return 'variableName'
     if (stream.match(/^'(?:\\.|[^'\\])*'?/)) return 'string'
     if (stream.match(/^\$\w+/)) return 'parameter'
@@ -61,7 +64,7 @@ export async function complete(context: CompletionContext, schema: Schema, db: s
   const before = context.state.sliceDoc(0, context.pos)
   const word = context.matchBefore(/[\w$"']*$/)!
   const isEmpty = word.from === word.to
-  const source = /\bfrom\s+(?:"((?:\\.|[^"\\])+)"|(\w+))/i.exec(context.state.doc.toString())
+  const source = /\bfrom\s+(?:(?:"(?:\\.|[^"\\])*"|\w*)\.){0,2}(?:"((?:\\.|[^"\\])+)"|(\w+))/i.exec(context.state.doc.toString())
   const name = source?.[1] ?? source?.[2] ?? ''
   const measurement = schema.measurements[name]
 

@@ -2,8 +2,11 @@
 import uPlot from 'uplot'
 import type { Series, Value } from './api'
 import { timeOf } from './format'
+import { type Segment, segmentsOf } from './segments'
 
-export type Line = { label: string; values: (number | null)[]; color: string; last: number | null; min: number; max: number; mean: number }
+export type Line = {
+  label: string; values: (number | null)[]; segments: Segment[]; color: string; last: number | null; min: number; max: number; mean: number
+}
 export type Lines = { x: number[]; lines: Line[]; left: number }
 
 /** Lines beyond this are too many to tell apart: then those with the greatest last values are drawn. */
@@ -32,7 +35,7 @@ export function linesOf(series: Series[], isDark: boolean): Lines | null {
       x,
       lines: numeric.map((at, index) => {
         const label = [hasNames && one.name, tags, (numeric.length > 1 || !tags) && one.columns[at]].filter(Boolean).join(' · ')
-        return { label, values: columns[index], color: '', ...summary(columns[index]) }
+        return { label, values: columns[index], segments: [], color: '', ...summary(columns[index]) }
       }),
     })
   }
@@ -42,19 +45,14 @@ export function linesOf(series: Series[], isDark: boolean): Lines | null {
   const kept = shown ? tables.map(({ x, lines }) => ({ x, lines: lines.filter(line => shown.has(line)) })).filter(table => table.lines.length) : tables
   const lines = kept.flatMap(table => table.lines)
   lines.forEach((line, at) => (line.color = COLORS[at % COLORS.length][isDark ? 1 : 0]))
-  return { x: aligned(kept, lines), lines, left: all.length - lines.length }
+  const x = aligned(kept, lines)
+  for (const line of lines) line.segments = segmentsOf(x, line.values)
+  return { x, lines, left: all.length - lines.length }
 }
 
 function columnsOf(rows: Value[][], numeric: number[]): [number[], (number | null)[][]] {
-  const x = new Array<number>(rows.length)
-  const columns = numeric.map(() => new Array<number | null>(rows.length))
-  rows.forEach((row, index) => {
-    x[index] = timeOf(row[0] as number | string) / 1000
-    numeric.forEach((at, column) => {
-      const value = row[at]
-      columns[column][index] = typeof value === 'number' ? value : null
-    })
-  })
+  const x = rows.map(row => timeOf(row[0] as number | string) / 1000)
+  const columns = numeric.map(at => rows.map(row => (typeof row[at] === 'number' ? row[at] : null)))
   if (x.length > 1 && x[0] > x[x.length - 1]) {
     x.reverse()
     columns.forEach(column => column.reverse())

@@ -7,37 +7,39 @@ import { Spark } from './spark'
 /** A preview that the server expects to take longer is not asked for. */
 const EXPECTED_MS_MAX = 1000
 
-type PreviewProps = { db: string; measurement: string; params(): object; onPick(field: string): void }
+type Field = { name: string; times: number[]; values: number[] }
+type PreviewProps = { db: string; rp: string; measurement: string; params(): object; onPick(field: string): void }
 
-export function Preview({ db, measurement, params, onPick }: PreviewProps) {
-  const [fields, setFields] = useState<[string, number[]][]>([])
+export function Preview({ db, rp, measurement, params, onPick }: PreviewProps) {
+  const [fields, setFields] = useState<Field[]>([])
   const [why, setWhy] = useState('')
   useEffect(() => {
     const stop = new AbortController()
-    look(db, measurement, params(), stop.signal).then(
+    look(db, rp, measurement, params(), stop.signal).then(
       found => (typeof found === 'string' ? setWhy(found) : setFields(found)),
       error => stop.signal.aborted || setWhy(error.message))
     return () => stop.abort()
   }, [])
   return <section class="preview">
     <h2>{measurement} <small>{why || 'means over all series; choose one to look closer'}</small></h2>
-    <div class="cards">{fields.map(([field, values]) => <button class="card" onClick={() => onPick(field)}>
-      <h3>{field}</h3><b>{short(values.at(-1))}</b><Spark values={values} isShape />
+    <div class="cards">{fields.map(({ name, times, values }) => <button class="card" onClick={() => onPick(name)}>
+      <h3>{name}</h3><b>{short(values.at(-1))}</b><Spark times={times} values={values} isShape />
     </button>)}</div>
   </section>
 }
 
-async function look(db: string, measurement: string, params: object, signal: AbortSignal): Promise<string | [string, number[]][]> {
+async function look(db: string, rp: string, measurement: string, params: object, signal: AbortSignal): Promise<string | Field[]> {
   const q = `SELECT mean(*) FROM ${ident(measurement)} WHERE time >= $from AND time < $to GROUP BY time($step) FILL(none)`
-  const asked = { db, params, signal, isReadOnly: true }
+  const asked = { db, rp, params, signal, isReadOnly: true }
   const estimate = (await query('EXPLAIN ESTIMATE ' + q, asked)).series[0]?.values.flat().join(' ') ?? ''
   const expected = /expected_time: ([\d.]+)(ms|s|m|h)/.exec(estimate)
   const unit = { ms: 1, s: 1e3, m: 6e4, h: 36e5 }[expected?.[2] ?? 'ms']!
   if (expected && Number(expected[1]) * unit > EXPECTED_MS_MAX) return `A preview would take about ${expected[1]} ${expected[2]}. Choose a field.`
   const [series] = (await query(q, asked)).series
   if (!series) return 'Nothing in this range.'
-  const fields = series.columns.slice(1).map((column, at): [string, number[]] => [
-    column.replace(/^mean_/, ''), series.values.map(row => row[at + 1]).filter(value => typeof value === 'number'),
-  ])
-  return fields.filter(([, values]) => values.length)
+  const fields = series.columns.slice(1).map((column, at) => {
+    const rows = series.values.filter(row => typeof row[at + 1] === 'number') as number[][]
+    return { name: column.replace(/^mean_/, ''), times: rows.map(row => row[0]), values: rows.map(row => row[at + 1]) }
+  })
+  return fields.filter(({ values }) => values.length)
 }

@@ -1,8 +1,9 @@
 // Measurements with their fields and tags, remembered half a minute as the shell does.
-import { column, ident, pattern, query } from './api'
+import { column, ident, pattern, query, records } from './api'
 
 export type Measurement = { fields: Record<string, string>; tags: string[] }
 export type Schema = { measurements: Record<string, Measurement>; hasMore: boolean }
+export type Policy = { name: string; duration: string; isDefault: boolean }
 
 /** Measurements asked for at once: a large server has many thousand, and a page of them would stutter. */
 export const MEASUREMENTS_MAX = 100
@@ -11,11 +12,11 @@ const KEPT_MS = 30_000
 const kept = new Map<string, { at: number; schema: Promise<Schema> }>()
 
 /** Of the first measurements, or of those whose names contain a text. */
-export function schema(db: string, find = ''): Promise<Schema> {
-  const key = JSON.stringify([db, find])
+export function schema(db: string, rp: string, find = ''): Promise<Schema> {
+  const key = JSON.stringify([db, rp, find])
   const known = kept.get(key)
   if (known && Date.now() - known.at < KEPT_MS) return known.schema
-  const asked = ask(db, find)
+  const asked = ask(db, rp, find)
   kept.set(key, { at: Date.now(), schema: asked })
   asked.catch(() => kept.delete(key))
   return asked
@@ -23,16 +24,24 @@ export function schema(db: string, find = ''): Promise<Schema> {
 
 export const forgetSchema = () => kept.clear()
 
-async function ask(db: string, find: string): Promise<Schema> {
-  const filter = find ? ` WITH MEASUREMENT =~ ${pattern(find)}` : ''
-  const names = await column(`SHOW MEASUREMENTS${filter} LIMIT ${MEASUREMENTS_MAX + 1}`, db)
-  const shown = names.slice(0, MEASUREMENTS_MAX)
-  return { measurements: shown.length ? await describe(db, shown) : {}, hasMore: names.length > shown.length }
+export async function policies(db: string): Promise<Policy[]> {
+  const rows = records(await query('SHOW RETENTION POLICIES ON ' + ident(db)))
+  return rows.map(row => ({ name: row.name, duration: row.duration, isDefault: row.default }))
 }
 
-export async function describe(db: string, names: string[]): Promise<Record<string, Measurement>> {
+async function ask(db: string, rp: string, find: string): Promise<Schema> {
+  // SHOW MEASUREMENTS ignores the request's policy, so the statement has to name it.
+  const policy = rp || (await policies(db)).find(one => one.isDefault)?.name
+  if (!policy) return { measurements: {}, hasMore: false }
+  const filter = find ? ` WITH MEASUREMENT =~ ${pattern(find)}` : ''
+  const names = await column(`SHOW MEASUREMENTS ON ${ident(db)}.${ident(policy)}${filter} LIMIT ${MEASUREMENTS_MAX + 1}`, db)
+  const shown = names.slice(0, MEASUREMENTS_MAX)
+  return { measurements: shown.length ? await describe(db, rp, shown) : {}, hasMore: names.length > shown.length }
+}
+
+export async function describe(db: string, rp: string, names: string[]): Promise<Record<string, Measurement>> {
   const from = ' FROM ' + names.map(ident).join(', ')
-  const [fields, tags] = await Promise.all([query('SHOW FIELD KEYS' + from, { db }), query('SHOW TAG KEYS' + from, { db })])
+  const [fields, tags] = await Promise.all([query('SHOW FIELD KEYS' + from, { db, rp }), query('SHOW TAG KEYS' + from, { db, rp })])
   const all: Record<string, Measurement> = Object.fromEntries(names.map(name => [name, { fields: {}, tags: [] }]))
   for (const series of fields.series) if (all[series.name]) all[series.name].fields = Object.fromEntries(series.values)
   for (const series of tags.series) if (all[series.name]) all[series.name].tags = series.values.map(row => String(row[0]))

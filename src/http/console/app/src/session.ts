@@ -1,6 +1,7 @@
 // Who uses the page, what he may, and what all pages share.
 import { computed, effect, signal } from '@preact/signals'
 import { column, login, needsLogin, tell } from './api'
+import { clearHistory, openHistory } from './history'
 
 export type Me = {
   user: string | null
@@ -21,6 +22,10 @@ export const databases = signal<string[] | null>(null)
 export const note = signal('')
 export const mayChange = computed(() => Boolean(me.value && !me.value.readOnly))
 
+/** Whether the user has a privilege on a database. */
+export const may = (privilege: 'READ' | 'WRITE', db: string) =>
+  Boolean(me.value?.admin) || [privilege, 'ALL PRIVILEGES'].includes(me.value?.databases[db] ?? '')
+
 let noteEnds = 0
 export function say(text: string) {
   note.value = text
@@ -34,6 +39,9 @@ export async function begin() {
   const known = await tell<Me>('me').catch(() => null)
   // Meanwhile somebody may have left.
   if (!known || login.value !== asker) return
+  // Another user has logged in after the previous user's credentials stopped working.
+  if (me.value && me.value.user !== known.user && !me.value.wantsAdmin) return restart()
+  openHistory(known.user)
   me.value = known
   needsLogin.value = false
   if (!known.wantsAdmin) await loadDatabases()
@@ -44,11 +52,18 @@ export async function loadDatabases() {
   if (all) databases.value = [...all.filter(name => name !== me.value?.monitor), ...all.filter(name => name === me.value?.monitor)]
 }
 
+/** Reloads the page at its start address, so that no cache, result or pending request outlives a session. */
+function restart() {
+  clearHistory()
+  login.value = me.value = databases.value = null
+  needsLogin.value = false
+  history.replaceState(null, '', location.pathname)
+  location.reload()
+}
+
 export function leave() {
   sessionStorage.removeItem('tidemark-login')
-  login.value = null
-  me.value = databases.value = null
-  needsLogin.value = true
+  restart()
 }
 
 const THEME = 'tidemark-theme'
@@ -78,23 +93,4 @@ export function copy(text: string, what: string) {
   area.remove()
   if (isCopied) done()
   else say('The browser does not let this page copy.')
-}
-
-const MINE = 'tidemark-queries'
-const MINE_MAX = 100
-export type Mine = { q: string; db: string; at: number }
-
-/** The queries run in this browser, newest first. */
-export const mine = signal<Mine[]>(JSON.parse(localStorage.getItem(MINE) ?? '[]'))
-
-export function remember(q: string, db: string) {
-  // A password is nobody's to read later.
-  if (!q.trim() || /\bpassword\b/i.test(q)) return
-  mine.value = [{ q, db, at: Date.now() }, ...mine.value.filter(one => one.q !== q || one.db !== db)].slice(0, MINE_MAX)
-  localStorage.setItem(MINE, JSON.stringify(mine.value))
-}
-
-export function forgetMine() {
-  mine.value = []
-  localStorage.removeItem(MINE)
 }

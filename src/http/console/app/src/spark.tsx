@@ -1,5 +1,9 @@
 // A small line without axes.
+import { segmentsOf } from './segments'
+
 type SparkProps = {
+  /** The time of each value, ascending. */
+  times: number[]
   values: number[]
   color?: string
   /** From the least value up instead of from 0: for the shape of a field. */
@@ -9,16 +13,23 @@ type SparkProps = {
 const WIDTH = 200
 const HEIGHT = 44
 
-export function Spark({ values, color = 'var(--accent)', isShape }: SparkProps) {
+export function Spark({ times, values, color = 'var(--accent)', isShape }: SparkProps) {
   if (values.length < 2) return <svg class="spark" aria-hidden="true" />
   const low = isShape ? Math.min(...values) : 0
   const height = Math.max(...values, low + 1e-9) - low
+  const x = (at: number) => (((times[at] - times[0]) / (times.at(-1)! - times[0] || 1)) * WIDTH).toFixed(1)
   const points = values.map((value, at) => {
-    const [x, y] = [(at / (values.length - 1)) * WIDTH, HEIGHT - 2 - ((value - low) / height) * (HEIGHT - 8)]
-    return `${x.toFixed(1)},${y.toFixed(1)}`
+    const y = HEIGHT - 2 - ((value - low) / height) * (HEIGHT - 8)
+    return `${x(at)},${y.toFixed(1)}`
   })
   return <svg class="spark" viewBox={`0 0 ${WIDTH} ${HEIGHT}`} preserveAspectRatio="none" aria-hidden="true">
-    <polygon points={`0,${HEIGHT} ${points.join(' ')} ${WIDTH},${HEIGHT}`} fill={color} opacity=".14" />
-    <polyline points={points.join(' ')} fill="none" stroke={color} stroke-width="1.6" vector-effect="non-scaling-stroke" />
+    {segmentsOf(times, values).map(([first, last]) => {
+      // The first point is repeated, so that a segment of one point shows as a dot.
+      const line = [points[first], ...points.slice(first, last + 1)].join(' ')
+      return <>
+        <polygon points={`${x(first)},${HEIGHT} ${line} ${x(last)},${HEIGHT}`} fill={color} opacity=".14" />
+        <polyline points={line} fill="none" stroke={color} stroke-width="1.6" stroke-linecap="round" vector-effect="non-scaling-stroke" />
+      </>
+    })}
   </svg>
 }

@@ -2,6 +2,7 @@
 import { useMemo, useState } from 'preact/hooks'
 import type { Answer, Value } from './api'
 import { stamp } from './format'
+import { type Order, rowsOf, sortedRows } from './rows'
 
 const ROW_PX = 29
 const ROWS_IN_SIGHT = 60
@@ -9,11 +10,18 @@ const ROWS_AHEAD = 10
 
 export function Table({ answer }: { answer: Answer }) {
   const [top, setTop] = useState(0)
-  const { head, rows } = useMemo(() => rowsOf(answer), [answer])
+  const [order, setOrder] = useState<(Order & { at: number }) | null>(null)
+  const { head, rows: unsorted } = useMemo(() => rowsOf(answer.series), [answer])
+  // The order outlives a refresh, but not a result with other columns.
+  const active = order && head[order.at] === order.column ? order : null
+  const rows = useMemo(() => (active ? sortedRows(unsorted, active.at, active) : unsorted), [unsorted, active])
+  /** Cycles through ascending, descending and the server's order. */
+  const sortBy = (at: number) =>
+    setOrder(active?.at === at && active.isDescending ? null : { at, column: head[at], isDescending: active?.at === at })
   const isTime = head.map(name => name === 'time')
   const first = Math.max(0, Math.floor(top / ROW_PX) - ROWS_AHEAD)
   const shown = rows.slice(first, first + ROWS_IN_SIGHT)
-  const isNumber = (value: Value | undefined, at: number) => typeof value === 'number' && !isTime[at]
+  const isNumber = (value: Value | undefined, at: number) => ['number', 'bigint'].includes(typeof value) && !isTime[at]
   const cell = (value: Value | undefined, at: number) => {
     if (value === null || value === undefined) return <i>null</i>
     return isTime[at] ? stamp(value as number | string) : String(value)
@@ -21,7 +29,12 @@ export function Table({ answer }: { answer: Answer }) {
   const space = (count: number) => <tr aria-hidden="true" style={{ height: `${count * ROW_PX}px` }} />
   return <div class="scroll grid" tabIndex={0} role="region" aria-label="Rows" onScroll={event => setTop(event.currentTarget.scrollTop)}>
     <table aria-rowcount={rows.length}>
-      <thead><tr>{head.map((name, at) => <th class={isNumber(rows[0]?.[at], at) ? 'n' : ''}>{name}</th>)}</tr></thead>
+      <thead><tr>{head.map((name, at) => {
+        const direction = active?.at !== at ? undefined : active.isDescending ? 'descending' : 'ascending'
+        return <th class={isNumber(unsorted[0]?.[at], at) ? 'n' : ''} aria-sort={direction}>
+          <button class="sort" title={`Sort by ${name}`} onClick={() => sortBy(at)}>
+            {name}{direction && <span aria-hidden="true">{direction === 'ascending' ? ' ▴' : ' ▾'}</span>}</button></th>
+      })}</tr></thead>
       <tbody>
         {space(first)}
         {shown.map((row, index) => <tr key={first + index} aria-rowindex={first + index + 1}>
@@ -31,18 +44,4 @@ export function Table({ answer }: { answer: Answer }) {
       </tbody>
     </table>
   </div>
-}
-
-/** All series under one head; the measurement has a column where there are several. */
-function rowsOf({ series }: Answer): { head: string[]; rows: (Value | undefined)[][] } {
-  const tags = [...new Set(series.flatMap(one => Object.keys(one.tags ?? {})))]
-  const columns = [...new Set(series.flatMap(one => one.columns))]
-  const hasNames = new Set(series.map(one => one.name)).size > 1
-  const rows: (Value | undefined)[][] = []
-  for (const one of series) {
-    const places = columns.map(column => one.columns.indexOf(column))
-    const start = [...(hasNames ? [one.name] : []), ...tags.map(tag => one.tags?.[tag])]
-    for (const row of one.values) rows.push([...start, ...places.map(at => (at < 0 ? null : row[at]))])
-  }
-  return { head: [...(hasNames ? ['name'] : []), ...tags, ...columns], rows }
 }

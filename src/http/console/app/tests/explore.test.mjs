@@ -92,6 +92,106 @@ test('in a spreadsheet texts stay texts', on(async () => {
   assert.equal(readFileSync(await download.path(), 'utf8'), "\uFEFFname,tags,time,host,s,v\nm,,2026-12-22 05:04:40.586,'-a,'=1+1,-5\n")
 }))
 
+/** For each fraction of the plot's width, whether the first line is drawn there. */
+const isDrawnAt = fractions => page.locator('.u-over').evaluate((over, fractions) => {
+  const canvas = over.closest('.uplot').querySelector('canvas')
+  return fractions.map(fraction => {
+    const { data } = canvas.getContext('2d').getImageData(over.offsetLeft + fraction * over.offsetWidth, over.offsetTop, 2, over.offsetHeight)
+    // The line is teal, and the grid is gray.
+    return data.some((red, at) => at % 4 === 0 && data[at + 3] > 100 && data[at + 1] - red > 60)
+  })
+}, fractions)
+
+async function open(db, q, more = '') {
+  await page.goto('about:blank')
+  await page.goto(`${data.url}ui/#explore?db=${db}${more}&q=${encodeURIComponent(q)}`)
+}
+
+/** Opens a chart and waits until uPlot has laid it out and painted it. */
+async function openChart(...address) {
+  await open(...address)
+  await page.locator('.u-over').waitFor()
+  await page.evaluate(() => new Promise(requestAnimationFrame))
+}
+
+const OLD = Date.parse('2020-01-01T00:00Z')
+
+test('rows outside the range of the picker are drawn, and can be zoomed', on(async () => {
+  await data.query('CREATE DATABASE old')
+  const minutes = Array.from({ length: 100 }, (_, at) => at).filter(at => at < 40 || at > 65)
+  await data.write('old', minutes.map(at => `m v=${at % 7} ${OLD + at * 60_000}`).join('\n'), '&precision=ms')
+  await openChart('old', 'SELECT * FROM m LIMIT 100')
+  assert.deepEqual(await isDrawnAt([0.02, 0.98]), [true, true])
+  await openChart('old', "SELECT v FROM m WHERE time >= '2020-01-01' AND time < '2020-01-01T03:20:00Z'")
+  assert.deepEqual(await isDrawnAt([0.02, 0.45, 0.6]), [true, true, false])
+  await page.getByRole('button', { name: 'Closer' }).click()
+  await page.getByRole('button', { name: 'Reset zoom' }).waitFor()
+  await picture(page, 'own-range')
+}))
+
+test('an outage is drawn as a gap', on(async () => {
+  const range = `&from=${OLD}&to=${OLD + 100 * 60_000}`
+  await openChart('old', 'SELECT mean(v) FROM m WHERE time >= $from AND time < $to GROUP BY time($step) FILL(none)', range)
+  assert.deepEqual(await isDrawnAt([0.2, 0.5, 0.8]), [true, false, true])
+  await open('old', '', range)
+  await page.locator('.spark polyline').first().waitFor()
+  assert.equal(await page.locator('.spark polyline').count(), 2)
+}))
+
+test('a query pasted from Grafana runs', on(async () => {
+  await open('telegraf', 'SELECT mean("usage_user") FROM "autogen"."cpu" WHERE $timeFilter GROUP BY time($__interval), "region"::tag fill(null)')
+  await page.getByRole('button', { name: 'eu-west-1' }).waitFor()
+  await picture(page, 'grafana')
+  await open('telegraf', 'SELECT usage_user FROM cpu WHERE $timeFilter GRUOP BY region')
+  await page.locator('.cm-lintRange-error', { hasText: /^GRUOP$/ }).waitFor()
+}))
+
+test('data in another retention policy is pointed out and shown', on(async () => {
+  await data.query('CREATE DATABASE tiers; CREATE RETENTION POLICY week ON tiers DURATION 1w REPLICATION 1')
+  await data.write('tiers', `m,host=a load=1 ${Date.now() - 60_000}`, '&rp=week&precision=ms')
+  await page.goto(data.url + 'ui/#schema?db=tiers')
+  await page.getByRole('button', { name: 'Show week' }).click()
+  await page.getByRole('link', { name: /^load/ }).click()
+  await page.locator('.u-over').waitFor()
+  await page.getByTitle('Draw load').waitFor()
+  await page.getByLabel('Retention policy').selectOption('autogen (default)')
+  await page.getByRole('button', { name: 'Show week' }).waitFor()
+  await picture(page, 'policies')
+}))
+
+test('a comment does not hide a DROP from the confirmation', on(async () => {
+  await data.query('CREATE DATABASE doomed')
+  await open('telegraf', '/* x */ DROP DATABASE doomed')
+  await page.getByRole('button', { name: /^Run/ }).click()
+  await page.getByRole('dialog').getByRole('button', { name: 'Cancel' }).click()
+  assert.match(JSON.stringify(await data.query('SHOW DATABASES')), /doomed/)
+}))
+
+test('keywords in a string do not make a query a change', on(async () => {
+  await open('texts', "SELECT v FROM m WHERE host != 'into; drop password'", '&view=table')
+  await page.getByRole('cell', { name: '-5' }).waitFor()
+}))
+
+test('a sorted table refreshes itself, and is shown as JSON', on(async () => {
+  await data.query('CREATE DATABASE live')
+  await data.write('live', 'm v=10 1\nm v=9 2')
+  await open('live', 'SELECT v FROM m', '&view=table')
+  await page.getByTitle('Sort by v').click()
+  await page.locator('.cm-content').click()
+  await page.keyboard.type(' -- 1')
+  await page.getByLabel('Auto-refresh').selectOption('1s')
+  await data.write('live', 'm v=8 3')
+  await page.getByRole('cell', { name: '8', exact: true }).waitFor()
+  assert.deepEqual(await page.locator('.grid td.n').allTextContents(), ['8', '9', '10'])
+  assert.equal(await page.locator('.cm-content').textContent(), 'SELECT v FROM m -- 1')
+  await picture(page, 'table')
+  await page.getByRole('tab', { name: 'JSON' }).click()
+  const { results } = JSON.parse(await page.getByLabel('Result as JSON').textContent())
+  assert.deepEqual(results[0].series[0].values.map(row => row[1]), [10, 9, 8])
+  await picture(page, 'json')
+  await page.getByLabel('Auto-refresh').selectOption('')
+}))
+
 test('thousands of measurements do not weigh on a page', on(async () => {
   await data.query('CREATE DATABASE many')
   await data.write('many', Array.from({ length: 5000 }, (_, at) => `kind_${at},host=a value=${at}`).join('\n'))

@@ -59,6 +59,46 @@ test('who is no administrator sees what he may', on(async () => {
   assert.equal(await page.getByRole('heading', { name: 'Since the start' }).count(), 0)
 }))
 
+async function logIn(user, password) {
+  await page.getByLabel('User').fill(user)
+  await page.getByLabel('Password').fill(password)
+  await page.keyboard.press('Enter')
+  await page.getByRole('navigation').waitFor()
+}
+
+test('a reader sees running queries without an error', on(async () => {
+  await page.goto(locked.url + 'ui/#queries')
+  const reply = await page.waitForResponse(reply => reply.request().postData()?.includes('SHOW+QUERIES'))
+  assert.equal(reply.status(), 200)
+}))
+
+test('a user who may only write sees no error after a write', on(async () => {
+  await locked.query("CREATE USER sensor WITH PASSWORD 's'; GRANT WRITE ON secret TO sensor", ROOT)
+  page = await openPage()
+  await page.goto(locked.url + 'ui/#write')
+  await logIn('sensor', 's')
+  await page.getByLabel('Points in line protocol').fill('salaries amount=1')
+  await page.getByRole('button', { name: /^Write/ }).click()
+  await page.getByText('Written to secret').waitFor()
+  await page.locator('button.big:enabled').waitFor()
+  assert.deepEqual(await page.getByRole('alert').allTextContents(), [])
+}))
+
+test('no query, history or schema survives a logout', on(async () => {
+  page = await openPage()
+  await page.goto(locked.url + 'ui/#explore?db=secret')
+  await logIn(ROOT.u, ROOT.p)
+  await page.getByTitle('Draw amount').click()
+  await page.getByRole('tab', { name: 'Table' }).waitFor()
+  await Promise.all([page.waitForEvent('load'), page.getByRole('button', { name: 'Log out' }).click()])
+  await page.getByLabel('Password').waitFor()
+  assert.deepEqual(await page.evaluate(() => [location.hash, localStorage.length, sessionStorage.length]), ['', 0, 0])
+  await logIn('eva', 'e')
+  await page.goto(locked.url + 'ui/#explore?db=secret')
+  await page.locator('option', { hasText: 'secret' }).waitFor({ state: 'attached' })
+  assert.doesNotMatch(await page.locator('main').textContent(), /salaries/)
+}))
+
 test('a link never changes anything', on(async () => {
   page = await openPage()
   await page.goto(`${data.url}ui/#explore?q=${encodeURIComponent('CREATE DATABASE by_link')}`)
@@ -102,6 +142,13 @@ test('a query that runs is seen and ended', on(async () => {
   assert.match((await unread.text()).slice(-200), /query interrupted/)
 }))
 
+test('a top statement opens with its literals', on(async () => {
+  await data.query("SELECT max(processes) FROM cpu WHERE hostname = 'host_3'", { db: 'telegraf' })
+  await page.goto(data.url + 'ui/#queries?view=table')
+  await page.getByRole('row').filter({ hasText: 'SELECT max(processes) FROM cpu WHERE hostname = ?' }).getByRole('link', { name: 'Open' }).click()
+  await page.getByRole('cell', { name: '103', exact: true }).waitFor()
+}))
+
 test('health shows figures, and the log of lately', on(async () => {
   await page.goto(data.url + 'ui/#health')
   await page.getByText('ready for queries and writes').waitFor()
@@ -120,6 +167,17 @@ test('files are written, with their headings and compressed, and bad lines are t
   assert.match(JSON.stringify(await data.query('SELECT count(v) FROM m', { db: 'imported' })), /,2\]/)
   await page.getByLabel('Points in line protocol').fill('m v=1\nm v')
   await page.getByText('Line 2: field "v" needs a name and a value').waitFor()
+}))
+
+test('a mistyped database is not created without confirmation', on(async () => {
+  await page.goto(data.url + 'ui/#write?db=telegraf')
+  await page.getByLabel('Database').fill('telegarf')
+  await page.getByLabel('Points in line protocol').fill('m v=1')
+  await page.getByRole('button', { name: 'Write and show' }).click()
+  await dialog().getByRole('button', { name: 'Cancel' }).click()
+  await page.locator('button.big:enabled').waitFor()
+  assert.doesNotMatch(JSON.stringify(await data.query('SHOW DATABASES')), /telegarf/)
+  await page.getByLabel('Database').fill('telegraf')
 }))
 
 test('a refused line is found by its reason, mended and written again', on(async () => {
@@ -144,7 +202,7 @@ test('each change shows its statement, and dropping asks for the name', on(async
   await page.getByRole('button', { name: 'New database' }).click()
   await dialog().getByText('CREATE DATABASE "new one"').waitFor()
   await runIt()
-  await page.getByRole('button', { name: 'Drop new one', exact: true }).click()
+  await page.getByRole('button', { name: 'Drop database new one', exact: true }).click()
   assert.ok(await dialog().getByRole('button', { name: 'Run it' }).isDisabled())
   await dialog().getByRole('textbox').fill('new one')
   await runIt()
@@ -159,6 +217,27 @@ test('each change shows its statement, and dropping asks for the name', on(async
   await page.locator('[aria-label="eva reads telegraf"]:checked').waitFor()
   await picture(page, 'manage')
   assert.match(JSON.stringify(await data.query('SHOW GRANTS FOR eva')), /"telegraf","READ"/)
+}))
+
+test('the buttons that drop a policy and a database differ', on(async () => {
+  await data.query('CREATE DATABASE tiers WITH NAME old; CREATE RETENTION POLICY week ON tiers DURATION 1w REPLICATION 1 DEFAULT')
+  await page.goto(data.url + 'ui/#manage')
+  await page.reload()
+  const row = page.getByRole('row').filter({ hasText: 'tiers' }).filter({ hasText: 'Make default' })
+  await row.waitFor()
+  assert.deepEqual(await row.locator('.bad').allTextContents(), ['Drop policy', 'Drop database'])
+  await picture(page, 'manage-policies')
+}))
+
+test('a subscription is made on a policy that exists', on(async () => {
+  const source = page.getByLabel('Database and retention policy of the new subscription')
+  assert.deepEqual(await source.locator('option', { hasText: 'tiers' }).allTextContents(), ['tiers.week', 'tiers.old'])
+  await source.selectOption({ label: 'tiers.week' })
+  await page.getByLabel('Name of the new subscription').fill('copy')
+  await page.getByLabel('Where points are sent').fill(`http://127.0.0.1:${locked.port}`)
+  await page.getByRole('button', { name: 'New subscription' }).click()
+  await runIt()
+  await page.getByRole('cell', { name: 'tiers.week' }).waitFor()
 }))
 
 test('a server that goes away and returns is noticed', on(async () => {
@@ -195,7 +274,7 @@ test('a proxy may add a path, and nodes behind it may be of two versions for a w
   proxy.close()
 }))
 
-test('in a cluster every node is shown, the worst first', on(async () => {
+test('in a cluster every node is shown, the worst first, and new policies are replicated', on(async () => {
   const member = `127.0.0.1:${await freePort()}`
   const alone = { TIDEMARK_ENGINE_CORES: '1' }
   const first = await startServer('', { ...alone, TIDEMARK_BIND_ADDRESS: member })
@@ -204,6 +283,15 @@ test('in a cluster every node is shown, the worst first', on(async () => {
     await page.goto(second.url + 'ui/#health')
     await page.getByRole('heading', { name: /^Nodes/ }).waitFor()
     await page.getByRole('cell', { name: 'well' }).nth(1).waitFor()
+    await second.query('CREATE DATABASE db')
+    await page.goto(second.url + 'ui/#manage')
+    await page.getByRole('cell', { name: 'autogen' }).first().waitFor()
+    await page.getByLabel('Name of the new retention policy').fill('week')
+    await page.getByLabel('How long points are kept in it').fill('7d')
+    await page.getByRole('button', { name: 'New retention policy' }).click()
+    assert.match(await dialog().locator('pre').textContent(), /REPLICATION 2$/)
+    await dialog().getByRole('button', { name: 'Cancel' }).click()
+    await page.goto(second.url + 'ui/#health')
     await first.stop()
     await page.getByRole('alert').filter({ hasText: `${member}: does not answer` }).waitFor()
     assert.match(await page.locator('tbody tr').first().textContent(), new RegExp(member + 'silent'))

@@ -1,46 +1,35 @@
 // Functions without a page.
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
-import { build } from 'esbuild'
+import { load } from './load.mjs'
 
-// What a browser has.
-const storage = { getItem: () => null, setItem() {}, removeItem() {} }
-Object.assign(globalThis, { sessionStorage: storage, localStorage: storage })
-
-const load = async name => {
-  const built = await build({ entryPoints: [`src/${name}.ts`], bundle: true, write: false, format: 'esm', platform: 'node', logLevel: 'error' })
-  return import('data:text/javascript;base64,' + Buffer.from(built.outputFiles[0].contents).toString('base64'))
-}
-const [address, api, format, lineProtocol, imports] = await Promise.all(['address', 'api', 'format', 'line-protocol', 'import'].map(load))
+const [address, api, format, lineProtocol, imports, timeRange] =
+  await Promise.all(['address', 'api', 'format', 'line-protocol', 'import', 'time-range'].map(load))
 
 test('an address holds the whole state and nothing that is usual', () => {
-  const route = { page: 'explore', db: 'a&b', q: 'SELECT "x"\nFROM m # 1', from: 'now-6h', to: 'now', view: 'table', node: '', find: '' }
+  const route = { page: 'explore', db: 'a&b', rp: 'week', refresh: '5s', q: 'SELECT "x"\nFROM m # 1', from: 'now-6h', to: 'now', view: 'table', node: '', find: '' }
   const text = address.print(route)
   assert.deepEqual(address.parse(text), route)
   assert.equal(address.print(address.parse('#health')), '#health')
   assert.equal(address.parse('').page, 'explore')
 })
 
-test('a range may be typed', () => {
-  assert.deepEqual(address.typedRange('90m'), { from: 'now-90m', to: 'now' })
-  assert.deepEqual(address.typedRange('last 3 days'), { from: 'now-3d', to: 'now' })
-  const { from, to } = address.typedRange('2026-12-01 to 2026-12-03 12:00')
-  assert.equal(Number(to) - Number(from), Date.parse('2026-12-03T12:00') - Date.parse('2026-12-01'))
-  assert.equal(address.typedRange('2026-12-03 to 2026-12-01'), null)
-  assert.equal(address.typedRange('soon'), null)
-  assert.equal(address.instant('now-2h', 1e10), 1e10 - 7_200_000)
+test('a retention policy does not follow to another database', () => {
+  address.route.value = address.parse('#explore?db=a&rp=week')
+  assert.equal(address.link({ page: 'schema', db: 'a' }), '#schema?db=a&rp=week')
+  assert.equal(address.link({ db: 'b' }), '#explore?db=b')
 })
 
 test('a chart gets as many windows as it has room for', () => {
-  assert.equal(address.stepFor(3_600_000, 400), 10)
-  assert.equal(address.stepFor(6 * 3_600_000, 300), 120)
-  assert.equal(address.stepFor(1000, 400), 1)
+  assert.equal(timeRange.stepFor(3_600_000, 400), 10)
+  assert.equal(timeRange.stepFor(6 * 3_600_000, 300), 120)
+  assert.equal(timeRange.stepFor(1000, 400), 1)
 })
 
 test('integers keep all their digits', () => {
-  const read = json => JSON.parse(api.withExactIntegers(json))
-  assert.deepEqual(read('[[1,9007199254740993,-9007199254740993,9007199254740992]]'), [[1, '9007199254740993', '-9007199254740993', '9007199254740992']])
-  assert.deepEqual(read('["9007199254740993 in a text",12345678901234567]'), ['9007199254740993 in a text', '12345678901234567'])
+  const read = api.parseExact
+  assert.deepEqual(read('[[1,9007199254740993,-9007199254740993,9007199254740992]]'), [[1, 9007199254740993n, -9007199254740993n, 9007199254740992n]])
+  assert.deepEqual(read('["9007199254740993 in a text",12345678901234567]'), ['9007199254740993 in a text', 12345678901234567n])
   assert.deepEqual(read('[1e300,1234567890123456.5]'), [1e300, 1234567890123456.5])
 })
 
@@ -51,12 +40,6 @@ test('chunks of a series are joined, and two statements stay two', () => {
   assert.deepEqual(answer.series.map(series => series.values), [[[1, 1], [2, 2]], [[1, 3]], [[1, 4]]])
   assert.equal(answer.rows, 4)
   assert.throws(() => answer.take('{"results":[{"statement_id":0,"error":"no"}]}'), /no/)
-})
-
-test('only what shows something runs because of a link', () => {
-  for (const q of ['SELECT v FROM m', '-- a word\nshow databases; EXPLAIN SELECT v FROM m', '']) assert.ok(api.isHarmless(q), q)
-  for (const q of ['DROP DATABASE x', 'SHOW DATABASES; DROP DATABASE x', 'SELECT v INTO n FROM m', '/* */ DELETE FROM m', 'GRANT ALL TO u', "SHOW DATABASES -- ;\n; KILL QUERY 1"])
-    assert.ok(!api.isHarmless(q), q)
 })
 
 test('names and texts are quoted', () => {

@@ -1,9 +1,10 @@
 // Whether the node is well, and the cluster. Trouble comes first.
 import { useRef, useState } from 'preact/hooks'
-import { go, link, route } from '../address'
+import { go, route } from '../address'
 import { tell } from '../api'
 import { bytes, clock, count, short, span } from '../format'
 import { type Told, fromAllNodes } from '../nodes'
+import { OpenQuery } from '../open-query'
 import { useEvery } from '../repeat'
 import { me } from '../session'
 import { Spark } from '../spark'
@@ -26,6 +27,9 @@ export class Past {
   constructor(private columns: string[], private samples: Sample[]) {}
 
   private at = (name: string) => this.columns.indexOf(name)
+
+  /** The time of each value that `rate` and `each` return. */
+  times = () => this.pairs((_, [now]) => now)
 
   /** How fast a counter grows, per second. */
   rate(...names: string[]): number[] {
@@ -148,16 +152,17 @@ function NodeHealth({ node, past }: { node: Node; past: Past }) {
   const { now } = node.told!
   const of = (name: string) => now[`tidemark_${name}`] ?? 0
   const free = node.told!.sample[1].at(-1)!
+  const times = past.times()
   const left = past.until('disk_free_bytes')
   const full = left === null ? '' : left > 365 * DAY_MS ? ', for more than a year' : `, full in about ${span(left)}`
   return <>
     <div class="cards">
-      <Figure title="Written" unit="points/s" values={past.rate('tidemark_store_points_total')} metric="tidemark_store_points_total" />
-      <Figure title="A write takes" unit="ms" values={past.each('tidemark_write_requests_ns_total', 'tidemark_write_requests_total')} color="var(--second)" metric="tidemark_write_requests_ns_total" />
-      <Figure title="Asked" unit="queries/s" values={past.rate('tidemark_queries_finished_total')} color="var(--third)" metric="tidemark_queries_finished_total" />
-      <Figure title="A query takes" unit="ms" values={past.each('tidemark_query_duration_ns_total', 'tidemark_queries_finished_total')} color="var(--fourth)" metric="tidemark_query_duration_ns_total" />
-      <Figure title="Refused or failed" unit="requests/s" values={past.rate('tidemark_client_errors_total', 'tidemark_server_errors_total')} color="var(--bad)" metric="tidemark_client_errors_total + tidemark_server_errors_total" />
-      <Figure title="CPU" unit="% of a core" values={past.rate('process_cpu_ms').map(ms => ms / 10)} color="var(--fifth)" metric="process_cpu_seconds" />
+      <Figure title="Written" unit="points/s" times={times} values={past.rate('tidemark_store_points_total')} metric="tidemark_store_points_total" />
+      <Figure title="A write takes" unit="ms" times={times} values={past.each('tidemark_write_requests_ns_total', 'tidemark_write_requests_total')} color="var(--second)" metric="tidemark_write_requests_ns_total" />
+      <Figure title="Asked" unit="queries/s" times={times} values={past.rate('tidemark_queries_finished_total')} color="var(--third)" metric="tidemark_queries_finished_total" />
+      <Figure title="A query takes" unit="ms" times={times} values={past.each('tidemark_query_duration_ns_total', 'tidemark_queries_finished_total')} color="var(--fourth)" metric="tidemark_query_duration_ns_total" />
+      <Figure title="Refused or failed" unit="requests/s" times={times} values={past.rate('tidemark_client_errors_total', 'tidemark_server_errors_total')} color="var(--bad)" metric="tidemark_client_errors_total + tidemark_server_errors_total" />
+      <Figure title="CPU" unit="% of a core" times={times} values={past.rate('process_cpu_ms').map(ms => ms / 10)} color="var(--fifth)" metric="process_cpu_seconds" />
     </div>
     <section><h2>Memory</h2>{POOLS.map(([name, pool, what]) => {
       const [used, most] = [of(`${pool}_bytes`), of(`${pool}_limit_bytes`)]
@@ -184,12 +189,12 @@ function NodeHealth({ node, past }: { node: Node; past: Past }) {
   </>
 }
 
-type FigureProps = { title: string; unit: string; values: number[]; metric: string; color?: string }
+type FigureProps = { title: string; unit: string; times: number[]; values: number[]; metric: string; color?: string }
 
-function Figure({ title, unit, values, metric, color }: FigureProps) {
+function Figure({ title, unit, times, values, metric, color }: FigureProps) {
   const last = values.at(-1) ?? 0
   return <div class="card" title={metric}><h3>{title}</h3><b>{last >= 1e4 ? short(last) : last >= 10 ? Math.round(last) : Math.round(last * 10) / 10} <small>{unit}</small></b>
-    <Spark values={values} color={color} /></div>
+    <Spark times={times} values={values} color={color} /></div>
 }
 
 type Warning = { time: number; error: boolean; text: string; fields: Record<string, string> }
@@ -204,7 +209,7 @@ function Warnings({ hasNodes }: { hasNodes: boolean }) {
       return <tr>
         <td class="n">{clock(time)}</td>{hasNodes && <td>{node.host}</td>}<td class={error ? 'bad' : ''}>{text}</td>
         <td class="statement"><code>{q ?? ''}</code> {Object.entries(others).map(([name, value]) => `${name}=${value}`).join(' ')}</td>
-        <td class="actions">{q && <a class="ghost" href={link({ page: 'explore', db: database ?? '', q })}>Open</a>}</td>
+        <td class="actions">{q && <OpenQuery q={q} db={database ?? ''} />}</td>
       </tr>
     })}</tbody></table></div>}
   </section>

@@ -4,7 +4,8 @@ import { go, link, route } from '../address'
 import { ident, query, records, refusal, send, text } from '../api'
 import { change } from '../dialog'
 import { count, durationMs, span, stamp } from '../format'
-import { databases, mayChange, me, say } from '../session'
+import { forgetSchema } from '../schema'
+import { begin, databases, mayChange, me, say } from '../session'
 
 type Row = Record<string, any>
 const rowsOf = (q: string) => query(q, { isUrgent: true }).then(records, () => [] as Row[])
@@ -17,12 +18,27 @@ function useRows(ask: () => Promise<Row[]>, dependencies: unknown[] = []): [Row[
   return [rows, load]
 }
 
+/** The most replicas that the server gives to the policy of a new database. */
+const DEFAULT_REPLICAS_MAX = 3
+const defaultReplicas = () => Math.min(Math.max(me.value!.nodes, 1), DEFAULT_REPLICAS_MAX)
+
 export function Manage() {
+  const names = databases.value ?? []
+  const [policies, loadPolicies] = useRows(async () => {
+    const rows = names.length ? await rowsOf(names.map(name => 'SHOW RETENTION POLICIES ON ' + ident(name)).join('; ')) : []
+    return rows.map(row => ({ ...row, database: names[row.statement] }))
+  }, [names.join('\n')])
+  useEffect(() => {
+    // Nodes may have joined since the page was loaded, which changes the default replication factor.
+    begin()
+    // Changes made here outdate the cached schema.
+    return forgetSchema
+  }, [])
   return <div class="page">
     <header><h1>Manage</h1>{!mayChange.value && <span class="pill">shows only: [http] console-read-only</span>}</header>
-    <Databases />
+    <Databases policies={policies} load={loadPolicies} />
     <ContinuousQueries />
-    <Subscriptions />
+    <Subscriptions policies={policies} />
     <Users />
   </div>
 }
@@ -37,17 +53,13 @@ function Form({ label, children, onSubmit }: { label: string; children: preact.C
   }}>{children}<button class="ghost">{label}</button></form>
 }
 
-const Drop = ({ what, onClick }: { what: string; onClick(): void }) =>
-  <button class="ghost bad" aria-label={`Drop ${what}`} disabled={!mayChange.value} onClick={onClick}>Drop</button>
+const Drop = ({ kind, what, onClick }: { kind: string; what: string; onClick(): void }) =>
+  <button class="ghost bad" aria-label={`Drop ${kind} ${what}`} disabled={!mayChange.value} onClick={onClick}>Drop {kind}</button>
 
 const kept = (duration: string) => (duration === '0s' ? 'for ever' : span(durationMs(duration)))
 
-function Databases() {
+function Databases({ policies, load }: { policies: Row[]; load(): void }) {
   const names = databases.value ?? []
-  const [policies, load] = useRows(async () => {
-    const rows = names.length ? await rowsOf(names.map(name => 'SHOW RETENTION POLICIES ON ' + ident(name)).join('; ')) : []
-    return rows.map(row => ({ ...row, database: names[row.statement] }))
-  }, [names.join('\n')])
   const alter = (policy: Row, rest: string, title: string) =>
     change(title, `ALTER RETENTION POLICY ${ident(policy.name)} ON ${ident(policy.database)} ${rest}`, { done: load })
   return <section>
@@ -63,9 +75,9 @@ function Databases() {
           <td>{policy && span(durationMs(policy.shardGroupDuration))}</td><td class="n">{policy?.replicaN}</td>
           <td class="actions">
             {policy && !policy.default && <button class="ghost" disabled={!mayChange.value} onClick={() => alter(policy, 'DEFAULT', 'Make this the default?')}>Make default</button>}
-            {policy && !policy.default && <Drop what={`${policy.name} on ${name}`}
+            {policy && !policy.default && <Drop kind="policy" what={`${policy.name} on ${name}`}
               onClick={() => change('Drop a retention policy and all its points?', `DROP RETENTION POLICY ${ident(policy.name)} ON ${ident(name)}`, { name: policy.name, done: load })} />}
-            {at === 0 && <Drop what={name} onClick={() => change('Drop a database and all its points?', `DROP DATABASE ${ident(name)}`, { name, done: () => route.value.db === name && go({ db: '' }, 'replace') })} />}
+            {at === 0 && <Drop kind="database" what={name} onClick={() => change('Drop a database and all its points?', `DROP DATABASE ${ident(name)}`, { name, done: () => route.value.db === name && go({ db: '' }, 'replace') })} />}
           </td>
         </tr>)
       })}</tbody>
@@ -75,11 +87,11 @@ function Databases() {
       <input name="duration" placeholder="kept for ever, or 30d" aria-label="How long its points are kept" pattern="\d+[hdw]|INF" />
     </Form>
     <Form label="New retention policy" onSubmit={({ database, name, duration, copies }) =>
-      change('Make a retention policy?', `CREATE RETENTION POLICY ${ident(name)} ON ${ident(database)} DURATION ${duration} REPLICATION ${copies || 1}`, { done: load })}>
+      change('Make a retention policy?', `CREATE RETENTION POLICY ${ident(name)} ON ${ident(database)} DURATION ${duration} REPLICATION ${copies || defaultReplicas()}`, { done: load })}>
       <select name="database" aria-label="Database of the new retention policy">{names.map(name => <option>{name}</option>)}</select>
       <input name="name" required placeholder="name" aria-label="Name of the new retention policy" />
       <input name="duration" required placeholder="kept for, such as 7d" aria-label="How long points are kept in it" pattern="\d+[hdw]|INF" />
-      {me.value!.nodes > 1 && <input name="copies" type="number" min="1" placeholder="copies" aria-label="Copies" />}
+      {me.value!.nodes > 1 && <input name="copies" type="number" min="1" placeholder={`replication factor: ${defaultReplicas()}`} aria-label="Replication factor" />}
     </Form>
   </section>
 }
@@ -112,7 +124,7 @@ function ContinuousQueries() {
           <td>{run?.lastRun ? stamp(run.lastRun).slice(0, 19) : '–'}{run?.error && <span class="bad"> {run.error}</span>}</td>
           <td class="statement"><code>{text}</code></td>
           <td class="actions"><button class="ghost" disabled={!mayChange.value} onClick={() => runNow(database, name)}>Run now</button>
-            <Drop what={name} onClick={() => change('Drop a continuous query?', `DROP CONTINUOUS QUERY ${ident(name)} ON ${ident(database)}`, { done: load })} /></td>
+            <Drop kind="query" what={name} onClick={() => change('Drop a continuous query?', `DROP CONTINUOUS QUERY ${ident(name)} ON ${ident(database)}`, { done: load })} /></td>
         </tr>
       })}</tbody>
     </table></div>}
@@ -124,7 +136,9 @@ const CONTINUOUS_QUERY = `CREATE CONTINUOUS QUERY "name" ON "database" BEGIN
   SELECT mean("field") INTO "field_by_hour" FROM "measurement" GROUP BY time(1h), *
 END`
 
-function Subscriptions() {
+function Subscriptions({ policies }: { policies: Row[] }) {
+  const sources = (databases.value ?? []).flatMap(database =>
+    policies.filter(policy => policy.database === database).sort((a, b) => Number(b.default) - Number(a.default)))
   const [all, load] = useRows(() => rowsOf('SHOW SUBSCRIPTIONS'))
   const [statistics] = useRows(() => rowsOf("SHOW STATS FOR 'subscriber'"))
   return <section>
@@ -137,14 +151,16 @@ function Subscriptions() {
         return <tr>
           <td>{database}.{policy}</td><td>{name}</td><td>{[].concat(destinations).join(', ')}</td>
           <td class="n">{sum('pointsWritten')}</td><td class="n">{sum('pointsDropped')}</td><td class="n">{sum('writeFailures')}</td>
-          <td class="actions"><Drop what={name} onClick={() =>
+          <td class="actions"><Drop kind="subscription" what={name} onClick={() =>
             change('Drop a subscription?', `DROP SUBSCRIPTION ${ident(name)} ON ${ident(database)}.${ident(policy)}`, { done: load })} /></td>
         </tr>
       })}</tbody>
     </table></div>}
-    <Form label="New subscription" onSubmit={({ database, name, to }) =>
-      change('Send all points on?', `CREATE SUBSCRIPTION ${ident(name)} ON ${ident(database)}.${ident('autogen')} DESTINATIONS ALL ${text(to)}`, { done: load })}>
-      <select name="database" aria-label="Database of the new subscription">{databases.value?.map(name => <option>{name}</option>)}</select>
+    <Form label="New subscription" onSubmit={({ source, name, to }) =>
+      change('Send all points on?', `CREATE SUBSCRIPTION ${ident(name)} ON ${source} DESTINATIONS ALL ${text(to)}`, { done: load })}>
+      <select name="source" required aria-label="Database and retention policy of the new subscription">
+        {sources.map(({ database, name }) => <option value={`${ident(database)}.${ident(name)}`}>{database}.{name}</option>)}
+      </select>
       <input name="name" required placeholder="name" aria-label="Name of the new subscription" />
       <input name="to" required placeholder="http://host:8086" aria-label="Where points are sent" pattern="(https?|udp)://.+:\d+" />
     </Form>
@@ -188,7 +204,7 @@ function Users() {
               onClick={event => { event.preventDefault(); set(user, name, [reads, !writes]) }} />write</label>
           </td>
         })}
-        <td class="actions"><Drop what={user} onClick={() => change('Drop a user?', `DROP USER ${ident(user)}`, { name: user, done: load })} /></td>
+        <td class="actions"><Drop kind="user" what={user} onClick={() => change('Drop a user?', `DROP USER ${ident(user)}`, { name: user, done: load })} /></td>
       </tr>)}</tbody>
     </table></div>}
     <Form label="New user" onSubmit={({ name, password, admin }) =>

@@ -1,12 +1,13 @@
 // What runs, what the statements have cost since the start, and what was asked from this browser.
 import { useRef, useState } from 'preact/hooks'
-import { link } from '../address'
 import { query, records } from '../api'
 import { confirmed } from '../dialog'
 import { bytes, count, durationMs, span, stamp } from '../format'
+import { clearHistory, queryHistory } from '../history'
 import { type Told, fromAllNodes } from '../nodes'
+import { OpenQuery } from '../open-query'
 import { useEvery } from '../repeat'
-import { copy, forgetMine, me, mine, say } from '../session'
+import { copy, databases, may, mayChange, me, say } from '../session'
 
 /** Rows that ended stay so long: a list must not jump under the pointer. */
 const ENDED_SHOWN_MS = 5000
@@ -16,7 +17,7 @@ const STATISTICS_EVERY_MS = 5000
 export function Queries() {
   return <div class="page">
     <header><h1>Queries</h1></header>
-    <Running />
+    {(me.value?.admin || readableDatabase()) && <Running />}
     {me.value?.admin && <Statistics />}
     <Mine />
   </div>
@@ -24,13 +25,16 @@ export function Queries() {
 
 type Query = { id: number; host: string; text: string; database: string; ms: number; memory: number; isKilled: boolean; seen: number }
 
+/** SHOW QUERIES needs READ on the request's database, although it lists the queries of all databases. */
+const readableDatabase = () => databases.value?.find(db => may('READ', db))
+
 /** Administrators see the memory, too. */
 async function runningQueries(): Promise<Omit<Query, 'seen'>[]> {
   if (me.value?.admin) {
     const all = await fromAllNodes<{ id: number; text: string; database: string; ns: number; memory: number; killed: boolean }>('queries')
     return all.map(({ id, text, database, ns, memory, killed, node }) => ({ id, text, database, memory, ms: ns / 1e6, isKilled: killed, host: node.host }))
   }
-  const answer = await query('SHOW QUERIES', { isUrgent: true })
+  const answer = await query('SHOW QUERIES', { db: readableDatabase(), isUrgent: true })
   return records(answer).map(row => ({
     id: row.qid, host: row.tcp_host ?? '', text: row.query, database: row.database, ms: durationMs(row.duration), memory: 0, isKilled: row.status === 'killed',
   }))
@@ -70,20 +74,22 @@ function Running() {
         <td class="n">{span(one.ms)}</td>{me.value!.nodes > 1 && <td>{one.host}</td>}<td>{one.database}</td><td class="n">{one.memory ? bytes(one.memory) : '–'}</td>
         <td class="statement"><code>{one.text}</code></td>
         <td class="actions"><Actions q={one.text} db={one.database} />
-          {me.value!.admin && <button class="ghost bad" disabled={one.seen < newest || one.isKilled} onClick={() => end(one)}>End it</button>}</td>
+          {me.value!.admin && mayChange.value && <button class="ghost bad" disabled={one.seen < newest || one.isKilled} onClick={() => end(one)}>End it</button>}</td>
       </tr>)}</tbody>
     </table></div>}
   </section>
 }
 
-const Actions = ({ q, db }: { q: string; db: string }) => <>
-  <a class="ghost" href={link({ page: 'explore', db, q })}>Open</a>
+const Actions = ({ q, db, rp }: { q: string; db: string; rp?: string }) => <>
+  <OpenQuery q={q} db={db} rp={rp} />
   <button class="ghost" onClick={() => copy(q, 'Query')}>Copy</button>
 </>
 
 type Statement = {
   text: string; database: string; calls: number; errors: number; total_ns: number; longest_ns: number; memory: number; last: number
   mean_ns: number; node?: Told<unknown>
+  /** The slowest run, with the literals that `text` lacks. */
+  example?: { q: string; rp: string } | null
 }
 const COLUMNS: [keyof Statement, string, (value: any) => string][] = [
   ['calls', 'calls', count], ['mean_ns', 'mean', ns => span(ns / 1e6)], ['longest_ns', 'longest', ns => span(ns / 1e6)],
@@ -100,6 +106,7 @@ export function summed(all: Statement[]): Statement[] {
       known.set(key, { ...one })
       continue
     }
+    if (one.example && (!sum.example || one.longest_ns > sum.longest_ns)) sum.example = one.example
     for (const column of ['calls', 'errors', 'total_ns'] as const) sum[column] += one[column]
     for (const column of ['longest_ns', 'memory', 'last'] as const) sum[column] = Math.max(sum[column], one[column])
   }
@@ -122,7 +129,7 @@ function Statistics() {
       <tbody>{sorted.map(one => <tr key={one.database + one.text}>
         {COLUMNS.map(([column, , show]) => <td class="n">{show(one[column])}</td>)}
         <td>{one.database}</td><td class="statement"><code>{one.text}</code></td>
-        <td class="actions"><Actions q={one.text} db={one.database} /></td>
+        <td class="actions">{one.example && <Actions {...one.example} db={one.database} />}</td>
       </tr>)}</tbody>
     </table></div>}
   </section>
@@ -130,16 +137,16 @@ function Statistics() {
 
 function Mine() {
   const [find, setFind] = useState('')
-  const shown = mine.value.filter(one => one.q.toLowerCase().includes(find.toLowerCase()))
+  const shown = queryHistory.value.filter(one => one.q.toLowerCase().includes(find.toLowerCase()))
   return <section>
     <h2>Mine <small>from this browser, kept in it alone</small></h2>
-    {!mine.value.length ? <p class="dim">What you run in Explore is listed here.</p> : <>
+    {!queryHistory.value.length ? <p class="dim">What you run in Explore is listed here.</p> : <>
       <div class="bar">
         <input type="search" aria-label="Find one of my queries" placeholder="Find" value={find} onInput={event => setFind(event.currentTarget.value)} />
-        <span class="space" /><button class="ghost" onClick={forgetMine}>Forget them</button>
+        <span class="space" /><button class="ghost" onClick={clearHistory}>Forget them</button>
       </div>
       <div class="wide"><table><tbody>{shown.map(one => <tr key={one.at}>
-        <td>{stamp(one.at).slice(0, 19)}</td><td>{one.db}</td><td class="statement"><code>{one.q}</code></td><td class="actions"><Actions q={one.q} db={one.db} /></td>
+        <td>{stamp(one.at).slice(0, 19)}</td><td>{one.db}</td><td class="statement"><code>{one.q}</code></td><td class="actions"><Actions q={one.q} db={one.db} rp={one.rp} /></td>
       </tr>)}</tbody></table></div>
     </>}
   </section>

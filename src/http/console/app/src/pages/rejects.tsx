@@ -4,7 +4,7 @@ import { ident, query, records } from '../api'
 import { count, stamp } from '../format'
 import { withTime } from '../line-protocol'
 import { useEvery } from '../repeat'
-import { databases } from '../session'
+import { databases, may } from '../session'
 
 export type Draft = { db: string; policy: string; precision: string; text: string }
 type Reject = { time: string; reason: string; line: string; database: string; retention_policy: string; precision: string; sender: string }
@@ -27,8 +27,7 @@ function grouped(all: Reject[]): Reject[][] {
 export function Rejects({ db, onMend }: { db: string; onMend(draft: Draft): void }) {
   const [all, setAll] = useState<Reject[]>([])
   useEvery(EVERY_MS, () => {
-    if (!databases.value?.includes(db)) return setAll([])
-    // Who may not write there has no list.
+    if (!databases.value?.includes(db) || !may('WRITE', db)) return setAll([])
     query('SHOW REJECTS ON ' + ident(db), { hasExactTimes: true, isReadOnly: true }).then(answer => setAll(records(answer) as Reject[]), () => setAll([]))
   }, [db])
   if (!all.length) return null

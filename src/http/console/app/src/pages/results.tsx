@@ -1,47 +1,74 @@
 // The answer to a query: its figures, and chart or table.
 import { useMemo, useState } from 'preact/hooks'
 import { go, route } from '../address'
-import { ROWS_MAX, query } from '../api'
+import { type Answer, ROWS_MAX, query } from '../api'
 import { Chart } from '../chart'
+import { RefreshChoice } from '../controls'
 import { bytes, count, short, span, stamp, timeOf } from '../format'
 import { type Lines, linesOf } from '../lines'
-import { isDark } from '../session'
+import { OtherPolicies } from '../policy-choice'
+import { jsonOf } from '../rows'
+import { copy, isDark } from '../session'
 import { Table } from '../table'
+import { type Range, axisRange } from '../time-range'
 import type { Shown } from './explore'
 
 const HOUR_MS = 3_600_000
+/** Unlike the table, the JSON view puts every row in the page. */
+const JSON_ROWS_MAX = 2000
+const VIEWS = new Map([['chart', 'Chart'], ['table', 'Table'], ['json', 'JSON']])
 
-type ResultsProps = { shown: Shown; db: string; isOld: boolean; onSave(): void }
+type ResultsProps = { shown: Shown; isOld: boolean; onSave(): void }
 
-export function Results({ shown, db, isOld, onSave }: ResultsProps) {
-  const { answer, q, step } = shown
+export function Results({ shown, isOld, onSave }: ResultsProps) {
+  const { answer, step, parsed, expanded: { usesPicker, usesStep } } = shown
   const drawn = useMemo(() => linesOf(answer.series, isDark.value), [answer, isDark.value])
-  const view = drawn ? route.value.view : 'table'
-  const hasSteps = q.includes('$step')
+  const chosen = VIEWS.has(route.value.view) ? route.value.view : 'chart'
+  const view = chosen === 'chart' && !drawn ? 'table' : chosen
+  // The picker has no effect on a query with its own time range, so zooming changes only the axis.
+  const [zoom, setZoom] = useState<Range | null>(null)
+  const move = (start: number, end: number) => {
+    const [from, to] = [Math.round(start), Math.round(end)]
+    if (usesPicker) go({ from: String(from), to: String(to) })
+    else if (from < to) setZoom([from, to])
+  }
+  const axis = drawn && (zoom ?? axisRange(parsed, [drawn.x[0] * 1000, drawn.x.at(-1)! * 1000], usesPicker, shown.at))
   const figures = [
     `${count(answer.series.length)} series`, `${count(answer.rows)} rows`, span(answer.ms), bytes(answer.bytes),
-    hasSteps && `a point every ${span(step * 1000)}`, answer.isCut && `cut after ${count(ROWS_MAX)} rows: CSV has them all`,
+    usesStep && `a point every ${span(step * 1000)}`, drawn && !usesPicker && 'time picker not used',
+    answer.isCut && `cut after ${count(ROWS_MAX)} rows: CSV has them all`,
   ].filter(Boolean)
   return <>
     <div class="bar results">
       <div class="tabs" role="tablist">
-        {['chart', 'table'].map(name => <button role="tab" aria-selected={view === name} disabled={name === 'chart' && !drawn}
-          onClick={() => go({ view: name }, 'replace')}>{name === 'chart' ? 'Chart' : 'Table'}</button>)}
+        {[...VIEWS].map(([name, label]) => <button role="tab" aria-selected={view === name} disabled={name === 'chart' && !drawn}
+          onClick={() => go({ view: name }, 'replace')}>{label}</button>)}
       </div>
       <span class="facts">{isOld && 'Of the query before: '}{figures.join(' · ')}</span>
-      <span class="space" />
-      {drawn && view === 'chart' && <Moves shown={shown} />}
-      <button class="ghost" onClick={onSave}>CSV</button>
+      {zoom && view === 'chart' && <button class="ghost" onClick={() => setZoom(null)}>Reset zoom</button>}
+      {axis && view === 'chart' && <Moves range={usesPicker ? [shown.from, shown.to] : axis} onMove={move} />}
+      {parsed.effect === 'read' && <><RefreshChoice /><button class="ghost" onClick={onSave}>CSV</button></>}
     </div>
     {answer.notes.map(note => <p class="notice">{note}</p>)}
-    {!answer.rows ? <Nothing key={q} db={db} q={q} /> : view === 'chart' && drawn ? <Drawn drawn={drawn} shown={shown} /> : <Table answer={answer} />}
+    {!answer.rows ? <Nothing shown={shown} />
+      : view === 'json' ? <Json answer={answer} />
+      : view === 'chart' && axis ? <Drawn drawn={drawn} shown={shown} axis={axis} onZoom={move} />
+      : <Table answer={answer} />}
+  </>
+}
+
+function Json({ answer }: { answer: Answer }) {
+  const text = useMemo(() => jsonOf(answer.series, JSON_ROWS_MAX), [answer])
+  return <>
+    <p class="dim">{answer.rows > JSON_ROWS_MAX && `Showing the first ${count(JSON_ROWS_MAX)} of ${count(answer.rows)} rows. `}
+      <button class="link" onClick={() => copy(jsonOf(answer.series, Infinity), 'JSON')}>Copy all as JSON</button></p>
+    <pre class="json" tabIndex={0} role="region" aria-label="Result as JSON">{text}</pre>
   </>
 }
 
 /** For fingers, which cannot drag over a chart, and for everybody else. */
-function Moves({ shown: { from, to } }: { shown: Shown }) {
+function Moves({ range: [from, to], onMove: show }: { range: Range; onMove(from: number, to: number): void }) {
   const length = to - from
-  const show = (start: number, end: number) => go({ from: String(Math.round(start)), to: String(Math.round(end)) })
   return <div class="moves" role="group" aria-label="Time">
     <button class="ghost" title="Earlier" aria-label="Earlier" onClick={() => show(from - length / 2, to - length / 2)}>‹</button>
     <button class="ghost" title="Later" aria-label="Later" onClick={() => show(from + length / 2, to + length / 2)}>›</button>
@@ -50,28 +77,33 @@ function Moves({ shown: { from, to } }: { shown: Shown }) {
   </div>
 }
 
-function Drawn({ drawn, shown }: { drawn: Lines; shown: Shown }) {
-  const [hidden, setHidden] = useState<{ of: Lines; lines: Set<number> }>({ of: drawn, lines: new Set() })
+type DrawnProps = { drawn: Lines; shown: Shown; axis: Range; onZoom(from: number, to: number): void }
+
+function Drawn({ drawn, shown, axis, onZoom }: DrawnProps) {
+  // Lines are hidden by name, so that they stay hidden when the result is refreshed.
+  const [hidden, setHidden] = useState<string[]>([])
   const [focus, setFocus] = useState<number | null>(null)
-  const off = hidden.of === drawn ? hidden.lines : new Set<number>()
   const { lines, x } = drawn
+  const names = useMemo(() => lines.map(({ label }, at) => `${lines.slice(0, at).filter(other => other.label === label).length} ${label}`), [lines])
+  const off = useMemo(() => new Set(names.flatMap((name, at) => (hidden.includes(name) ? [at] : []))), [names, hidden])
   const order = useMemo(() => lines.map((_, at) => at).sort((a, b) => (lines[b].last ?? -Infinity) - (lines[a].last ?? -Infinity)), [lines])
-  const isOpen = shown.q.includes('$step') && x.length > 0 && (x[x.length - 1] + shown.step) * 1000 > shown.to
+  const isOpen = shown.expanded.usesStep && x.length > 0 && (x[x.length - 1] + shown.step) * 1000 > shown.to
 
   /** A click shows one line alone, and again all; with Ctrl it switches the line. */
   const toggle = (at: number, isOne: boolean) => {
     const next = new Set(off)
-    if (isOne) next.has(at) ? next.delete(at) : next.add(at)
-    else {
+    if (isOne) {
+      if (!next.delete(at)) next.add(at)
+    } else {
       const isAlone = !off.has(at) && off.size === lines.length - 1
       next.clear()
       if (!isAlone) lines.forEach((_, other) => other !== at && next.add(other))
     }
-    setHidden({ of: drawn, lines: next })
+    setHidden([...next].map(at => names[at]))
   }
   return <>
-    <Chart x={x} lines={lines} hidden={off} focus={focus} range={[shown.from / 1000, shown.to / 1000]} isOpen={isOpen} height={innerWidth < 700 ? 240 : 330}
-      onZoom={(from, to) => go({ from: String(Math.round(from)), to: String(Math.round(to)) })} />
+    <Chart x={x} lines={lines} hidden={off} focus={focus} range={[axis[0] / 1000, axis[1] / 1000]} isOpen={isOpen} height={innerWidth < 700 ? 240 : 330}
+      onZoom={onZoom} />
     {drawn.left > 0 && <p class="notice">The {lines.length} lines with the greatest last values; {count(drawn.left)} more are in the table.</p>}
     <div class="scroll legend" tabIndex={0} role="region" aria-label="Series">
       <table>
@@ -90,18 +122,18 @@ function Drawn({ drawn, shown }: { drawn: Lines; shown: Shown }) {
 }
 
 /** An empty answer asks a question of its own: where is the data? */
-function Nothing({ db, q }: { db: string; q: string }) {
+function Nothing({ shown: { db, rp, parsed, expanded } }: { shown: Shown }) {
   const [newest, setNewest] = useState<string | number | null | undefined>(undefined)
-  const measurement = /^\s*select\b[^]*?\bfrom\s+("(?:[^"\\]|\\.)+"|\w+)/i.exec(q)?.[1]
+  const measurement = parsed.source
   useMemo(() => {
-    if (measurement) query(`SELECT * FROM ${measurement} ORDER BY time DESC LIMIT 1`, { db, isReadOnly: true })
+    if (measurement) query(`SELECT * FROM ${measurement} ORDER BY time DESC LIMIT 1`, { db, rp, isReadOnly: true })
       .then(answer => setNewest((answer.series[0]?.values[0][0] ?? null) as number | null), () => {})
   }, [measurement])
   if (!measurement) return <p class="dim">Done; there is nothing to show.</p>
   return <div class="empty">
     <h2>No rows in this range</h2>
-    {newest === null && <p>{measurement} has no points at all.</p>}
-    {newest && <p>The newest point of {measurement} is from {stamp(newest)}. <button class="link"
-      onClick={() => go({ from: String(timeOf(newest) - HOUR_MS), to: String(timeOf(newest) + 1000) })}>Show the hour before it</button></p>}
+    {newest === null && <><p>{measurement} has no points in this retention policy.</p><OtherPolicies db={db} rp={rp} /></>}
+    {newest && <p>The newest point of {measurement} is from {stamp(newest)}. {expanded.usesPicker && <button class="link"
+      onClick={() => go({ from: String(timeOf(newest) - HOUR_MS), to: String(timeOf(newest) + 1000) })}>Show the hour before it</button>}</p>}
   </div>
 }

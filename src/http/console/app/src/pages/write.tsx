@@ -1,14 +1,15 @@
 // Points by hand, and files of them. On an empty server this is the first page.
 import { useState } from 'preact/hooks'
-import { go } from '../address'
+import { go, route } from '../address'
 import { type Refused, ident, query, refusal, send } from '../api'
 import { chosenDatabase } from '../controls'
 import { confirmed } from '../dialog'
 import { bytes, count } from '../format'
 import { Headings, type Target, pieces } from '../import'
 import { badLines } from '../line-protocol'
+import { PolicyChoice } from '../policy-choice'
 import { chartOf, describe, forgetSchema } from '../schema'
-import { databases, loadDatabases, me, say } from '../session'
+import { databases, loadDatabases, may, me, say } from '../session'
 import { type Draft, Rejects } from './rejects'
 
 const PRECISIONS: [string, string][] = [['ns', 'nanoseconds'], ['u', 'microseconds'], ['ms', 'milliseconds'], ['s', 'seconds'], ['m', 'minutes'], ['h', 'hours']]
@@ -28,13 +29,21 @@ async function put(lines: string, { db, policy }: Target, precision: string) {
   if (!reply.ok) throw await refusal(reply)
 }
 
-async function ensure(db: string) {
-  if (!databases.value?.includes(db)) await query('CREATE DATABASE ' + ident(db), { isUrgent: true })
+const createDatabase = (db: string) => query('CREATE DATABASE ' + ident(db), { isUrgent: true })
+
+/** Offers to create a missing database, whose name may be a typo. Returns false if the user declines. */
+async function ensure(db: string): Promise<boolean> {
+  if (!databases.value?.includes(db)) await loadDatabases()
+  // Only administrators create databases. For other users, the write itself reports what is wrong.
+  if (databases.value?.includes(db) || !me.value?.admin) return true
+  if (!(await confirmed(`Database ${db} does not exist. Create it?`, 'CREATE DATABASE ' + ident(db)))) return false
+  await createDatabase(db)
+  return true
 }
 
 export function Write({ isFirst }: { isFirst?: boolean }) {
-  const [db, setDb] = useState(chosenDatabase() || 'demo')
-  const [policy, setPolicy] = useState('')
+  const [db, setDb] = useState(isFirst ? route.value.db || 'demo' : chosenDatabase('WRITE'))
+  const [policy, setPolicy] = useState(route.value.rp)
   const [text, setText] = useState(isFirst ? sample() : '')
   const [precision, setPrecision] = useState(isFirst ? 'ms' : 'ns')
   const [error, setError] = useState('')
@@ -45,22 +54,27 @@ export function Write({ isFirst }: { isFirst?: boolean }) {
     setError('')
     setBusy(true)
     try {
-      await ensure(db)
+      // The first page exists to create a database, and there is no other name that a typo could have missed.
+      if (isFirst && !databases.value?.includes(db)) await createDatabase(db)
+      else if (!(await ensure(db))) return
       await put(text, { db, policy }, precision)
+      say(`Written to ${db}`)
       forgetSchema()
       await loadDatabases()
-      await show()
+      // The write has succeeded, so a chart that cannot be shown is not an error.
+      if (may('READ', db)) await show().catch(() => {})
     } catch (error) {
       setError((error as Error).message)
+    } finally {
+      setBusy(false)
     }
-    setBusy(false)
   }
   /** Draws the first field of the first line. */
   async function show() {
     const name = /^\s*((?:\\.|[^\\, ])+)/m.exec(text.replace(/^\s*(#.*)?\n/gm, ''))![1].replace(/\\(.)/g, '$1')
-    const { fields, tags } = (await describe(db, [name]))[name]
+    const { fields, tags } = (await describe(db, policy, [name]))[name]
     const [field, type] = Object.entries(fields)[0] ?? []
-    if (field) go({ page: 'explore', db, from: 'now-1h', to: 'now', view: 'chart', q: chartOf(name, field, type, tags.slice(0, 1)) })
+    if (field) go({ page: 'explore', db, rp: policy, from: 'now-1h', to: 'now', view: 'chart', q: chartOf(name, field, type, tags.slice(0, 1)) })
   }
 
   const mend = (draft: Draft) => {
@@ -76,11 +90,11 @@ export function Write({ isFirst }: { isFirst?: boolean }) {
     {isFirst && <p class="lead">These are temperatures of three cities in line protocol: <code>measurement,tag=value field=value time</code>.
       Write them, and you see them.</p>}
     <div class="bar">
-      <label class="choice">Database <input value={db} list="databases" onInput={event => setDb(event.currentTarget.value)} /></label>
+      <label class="choice">Database <input value={db} list="databases" onInput={event => { setDb(event.currentTarget.value); setPolicy('') }} /></label>
+      <PolicyChoice db={db} rp={policy} onChange={setPolicy} />
       <datalist id="databases">{databases.value?.map(name => <option value={name} />)}</datalist>
       <label class="choice">Times in <select value={precision} onChange={event => setPrecision(event.currentTarget.value)}>
         {PRECISIONS.map(([value, name]) => <option value={value}>{name}</option>)}</select></label>
-      {policy && <span>into <b>{policy}</b> <button class="link" onClick={() => setPolicy('')}>into the default instead</button></span>}
     </div>
     <textarea rows={10} spellcheck={false} aria-label="Points in line protocol" placeholder="weather,city=Oslo temperature=4.2" value={text}
       onInput={event => setText(event.currentTarget.value)} />
@@ -89,9 +103,9 @@ export function Write({ isFirst }: { isFirst?: boolean }) {
       <ul>{bad.slice(0, BAD_LINES_SHOWN).map(({ line, reason }) => <li>Line {line}: {reason}</li>)}</ul>
     </div>}
     {error && <p class="error" role="alert">{error}</p>}
-    <p><button class="main big" onClick={write} disabled={!text.trim() || !db || isBusy}>{isFirst ? 'Write them and show me' : 'Write and show'}</button></p>
+    <p><button class="main big" onClick={write} disabled={!text.trim() || !db || isBusy}>{isFirst ? 'Write them and show me' : may('READ', db) ? 'Write and show' : 'Write'}</button></p>
     {!isFirst && <Rejects db={db} onMend={mend} />}
-    <Files db={db} precision={precision} />
+    <Files db={db} policy={policy} precision={precision} />
     <details open={isFirst}><summary>Send from a program</summary><pre tabIndex={0}>{programs(db)}</pre></details>
   </div>
 }
@@ -110,7 +124,7 @@ function programs(db: string): string {
 
 type Progress = { name: string; read: number; size: number; isDone: boolean; refused: Map<string, number> }
 
-function Files({ db, precision }: { db: string; precision: string }) {
+function Files({ db, policy, precision }: Target & { precision: string }) {
   const [isOver, setOver] = useState(false)
   const [progress, setProgress] = useState<Progress | null>(null)
   const [error, setError] = useState('')
@@ -118,7 +132,7 @@ function Files({ db, precision }: { db: string; precision: string }) {
   async function take(file: File) {
     setError('')
     const refused = new Map<string, number>()
-    const headings = new Headings({ db, policy: '' })
+    const headings = new Headings({ db, policy })
     let run = 0
     try {
       for await (const { text, read } of pieces(file)) {
@@ -131,7 +145,7 @@ function Files({ db, precision }: { db: string; precision: string }) {
           run = headings.statements.length
         }
         for (const { lines, ...target } of batches) {
-          await ensure(target.db)
+          if (!(await ensure(target.db))) throw new Error(`The import stopped because database ${target.db} does not exist.`)
           await put(lines, target, precision).catch((error: Refused) => {
             if (error.status !== 400) throw error
             for (const [reason, lines] of reasons(error.message)) refused.set(reason, (refused.get(reason) ?? 0) + lines)

@@ -1,0 +1,44 @@
+// The queries run in this browser. The stored list names its owner, and no other user ever sees it.
+import { signal } from '@preact/signals'
+
+export type HistoryEntry = { q: string; db: string; rp?: string; at: number }
+/** `user` is null if authentication is off. */
+type Stored = { user: string | null; entries: HistoryEntry[] }
+
+const KEY = 'tidemark-queries'
+const ENTRIES_MAX = 100
+
+/** Newest first. */
+export const queryHistory = signal<HistoryEntry[]>([])
+let owner: string | null = null
+
+/** Returns the stored entries if they belong to the current user. */
+function read(): HistoryEntry[] {
+  try {
+    const parsed: Stored | HistoryEntry[] = JSON.parse(localStorage.getItem(KEY) ?? '[]')
+    // A bare list was stored by a release that recorded no owner.
+    const { user, entries } = Array.isArray(parsed) ? { user: null, entries: parsed } : parsed
+    return user === owner ? entries : []
+  } catch {
+    return []
+  }
+}
+
+/** Loads the history of a user who has logged in, and deletes any other user's. */
+export function openHistory(user: string | null) {
+  owner = user
+  queryHistory.value = read()
+  if (!queryHistory.value.length) localStorage.removeItem(KEY)
+}
+
+export function remember(query: Omit<HistoryEntry, 'at'>) {
+  // Read from storage again, because another tab may have changed or cleared it.
+  const others = read().filter(({ q, db, rp }) => q !== query.q || db !== query.db || (rp ?? '') !== (query.rp ?? ''))
+  queryHistory.value = [{ ...query, at: Date.now() }, ...others].slice(0, ENTRIES_MAX)
+  localStorage.setItem(KEY, JSON.stringify({ user: owner, entries: queryHistory.value } satisfies Stored))
+}
+
+export function clearHistory() {
+  queryHistory.value = []
+  localStorage.removeItem(KEY)
+}

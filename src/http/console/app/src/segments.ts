@@ -1,0 +1,44 @@
+// Finds the gaps in a series, so that a chart does not draw a line through an outage.
+
+/** The indexes of the first and last point of an unbroken run. */
+export type Segment = [first: number, last: number]
+
+/** Multiples of the usual interval that make a gap: one missing point is jitter, and two are an outage. */
+const GAP_FACTOR = 2.5
+/** Intervals on each side of a candidate gap that define the usual interval there. */
+const NEIGHBORS = 5
+
+/** Returns the lower median, or 0 for no values. */
+const median = (values: number[]) => Float64Array.from(values).sort()[(values.length - 1) >> 1] ?? 0
+
+/** Returns the times at which a gap ends. A series that changes to a longer interval has no gap there. */
+function gapEnds(times: number[]): Set<number> {
+  const distinct = times.filter((time, at) => time !== times[at - 1])
+  const intervals = distinct.slice(1).map((time, at) => time - distinct[at])
+  const overall = median(intervals)
+  const isGap = (at: number) => {
+    if (intervals[at] <= overall * GAP_FACTOR) return false
+    const sides = [intervals.slice(Math.max(0, at - NEIGHBORS), at), intervals.slice(at + 1, at + 1 + NEIGHBORS)]
+    // A single interval, at the edge of the series, may be an outage itself.
+    return sides.every(side => side.length < 2 || intervals[at] > median(side) * GAP_FACTOR)
+  }
+  return new Set(distinct.slice(1).filter((_, at) => isGap(at)))
+}
+
+/**
+ * Splits a series at its nulls and wherever points are missing. `times` must ascend. `undefined` marks a time
+ * that belongs only to other series, and is skipped.
+ */
+export function segmentsOf(times: number[], values: (number | null | undefined)[]): Segment[] {
+  const ends = gapEnds(times.filter((_, at) => values[at] !== undefined))
+  const segments: Segment[] = []
+  let open: Segment | null = null
+  for (const [at, value] of values.entries()) {
+    if (value === undefined) continue
+    if (ends.delete(times[at]) || value === null) open = null
+    if (value === null) continue
+    if (open) open[1] = at
+    else segments.push((open = [at, at]))
+  }
+  return segments
+}
