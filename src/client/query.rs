@@ -53,10 +53,7 @@ impl Query {
 
     /// The answer by series; a long one comes in several parts.
     pub fn series(self) -> Result<SeriesParts, Error> {
-        let parameters = match self.parameters.is_empty() {
-            true => String::new(),
-            false => serde_json::to_string(&self.parameters).map_err(|e| Error::Invalid(e.to_string()))?,
-        };
+        let parameters = parameters_json(&self.parameters)?;
         let response =
             self.client.ask(&self.client.target().query(&self.text, &parameters, CHUNK_ROWS)?)?;
         let reader: Box<dyn Read + Send> = Box::new(response.into_body().into_reader());
@@ -68,6 +65,26 @@ impl Query {
     pub fn run(self) -> Result<(), Error> {
         self.series()?.try_for_each(|part| part.map(drop))
     }
+}
+
+/// Returns the parameters as a JSON object, or an empty string if there are none.
+fn parameters_json(parameters: &BTreeMap<String, Value>) -> Result<String, Error> {
+    if parameters.is_empty() {
+        return Ok(String::new());
+    }
+    let member = |(name, value): (&String, &Value)| {
+        let value = match value {
+            // InfluxDB parses a number without a decimal point as an integer, so it rejects `1e-7`.
+            Value::Float(number) if number.is_finite() => match format!("{number:?}") {
+                text if text.contains('.') => text,
+                text => text.replace('e', ".0e"),
+            },
+            value => serde_json::to_string(value)?,
+        };
+        Ok(format!("{}:{value}", serde_json::to_string(name)?))
+    };
+    let members: serde_json::Result<Vec<_>> = parameters.iter().map(member).collect();
+    Ok(format!("{{{}}}", members.map_err(|error| Error::Invalid(error.to_string()))?.join(",")))
 }
 
 /// A name as it stands in a statement: of a database, a measurement, a field. Parameters cannot be names.

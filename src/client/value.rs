@@ -46,6 +46,8 @@ impl From<serde_json::Value> for Value {
             Json::Bool(value) => Self::Boolean(value),
             Json::String(text) => Self::String(text),
             Json::Number(number) => match (number.as_i64(), number.as_u64(), number.as_f64()) {
+                // With arbitrary precision, `-0` also parses as an integer, which would lose the sign.
+                (Some(0), _, Some(zero)) if zero.is_sign_negative() => Self::Float(zero),
                 (Some(number), _, _) => Self::Integer(number),
                 (_, Some(number), _) => Self::Unsigned(number),
                 (_, _, Some(number)) => Self::Float(number),
@@ -83,7 +85,9 @@ impl From<f64> for Value {
 /// The number people see: 21.3, not 21.299999237060547.
 impl From<f32> for Value {
     fn from(number: f32) -> Self {
-        Self::Float(number.to_string().parse().unwrap_or(number.into()))
+        // Rounding twice, to `f64` and back to `f32`, can give a neighbor of the number.
+        let decimal = number.to_string().parse::<f64>().ok().filter(|decimal| *decimal as f32 == number);
+        Self::Float(decimal.unwrap_or(number.into()))
     }
 }
 

@@ -29,6 +29,16 @@ fn parameters_are_sent_beside_the_text() {
 }
 
 #[test]
+fn a_bound_float_always_has_a_decimal_point() {
+    let mock = Mock::new(vec![answer(200, "", r#"{"results":[{"statement_id":0}]}"#)]);
+    let query = Client::new(&mock.url).query("SELECT v FROM m WHERE v > $a AND v < $b AND v != $c");
+    query.bind("a", 1e-7).bind("b", 1e21).bind("c", 2.0).run().unwrap();
+    let body = &mock.asked()[0].body;
+    let body = percent_encoding::percent_decode_str(body).decode_utf8().unwrap();
+    assert!(body.ends_with(r#"params={"a":1.0e-7,"b":1.0e21,"c":2.0}"#), "{body}");
+}
+
+#[test]
 fn an_answer_in_parts_is_one_list_of_rows() {
     let parts = format!(
         "{HEAD}[[1,1],[2,2.5]],\"partial\":true}}],\"partial\":true}}]}}\n{HEAD}[[3,1e21]]}}]}}]}}\n"

@@ -2,12 +2,15 @@
 //! an `influxd` of InfluxDB 1.x.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use proptest::prelude::any;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
+use serde::de::DeserializeOwned;
 use tidemark_client::{Batching, Client, Error, Point, Value, Writer, identifier};
 
 use crate::ports::free_port;
@@ -178,6 +181,45 @@ fn text_stays_text() {
         }
     }
     assert_eq!(count, written.len());
+}
+
+/// `scripts/test` also runs this test with the crate built alone, because other crates of the workspace
+/// enable features of `serde_json` that change how it parses numbers.
+#[test]
+fn numbers_round_trip_exactly() {
+    let server = Server::start();
+    let client = server.with_database("numbers");
+    let mut runner = TestRunner::deterministic();
+    let mut floats = vec![0.0, -0.0, 5e-324, f64::MIN_POSITIVE, f64::MAX, f64::MIN, 1e-7, 1e20, 1e21];
+    floats.extend([2f64.powi(53) + 2.0, 2f64.powi(63), -2f64.powi(63), 2f64.powi(64)]);
+    let mut integers = vec![i64::MIN, i64::MAX, (1 << 53) + 1, -(1 << 53) - 1];
+    // The only `f32` whose shortest decimal form changes when it is rounded to an `f64` first.
+    let mut singles = vec![7.038531e-26f32, 21.3, f32::MAX, -0.0];
+    for _ in 0..1_000 {
+        let bits = any::<u64>().new_tree(&mut runner).unwrap().current();
+        floats.extend([f64::from_bits(bits), bits as f64, bits as f64 / 1e17]);
+        integers.push(bits as i64);
+        singles.push(f32::from_bits(bits as u32));
+    }
+    floats.retain(|number| number.is_finite());
+    singles.retain(|number| number.is_finite());
+
+    /// Writes `numbers` and reads them back as `R`. Debug output distinguishes all floats, even -0 from 0.
+    fn check<W: Copy + Debug + Into<Value>, R: DeserializeOwned + Debug>(client: &Client, numbers: &[W]) {
+        let name = std::any::type_name::<W>();
+        let point = |(time, number)| Point::new(name).field("v", number).time_ns(time);
+        client.write((0..).zip(numbers.iter().copied()).map(point)).unwrap();
+        let rows = client.query(format!("SELECT v FROM {name}")).rows::<(i64, R)>().unwrap();
+        let read: Vec<_> = rows.map(|row| row.unwrap().1).collect();
+        assert_eq!(read.len(), numbers.len());
+        for (read, written) in read.iter().zip(numbers) {
+            assert_eq!(format!("{read:?}"), format!("{written:?}"));
+        }
+    }
+    check::<f64, f64>(&client, &floats);
+    check::<f32, f32>(&client, &singles);
+    check::<i64, i64>(&client, &integers);
+    check::<i64, i128>(&client, &integers);
 }
 
 #[test]
