@@ -10,10 +10,11 @@ use std::time::{Duration, SystemTime};
 use ureq::Agent;
 use ureq::http::{Request, Response};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem};
+use ureq::unversioned::resolver::DefaultResolver;
 
 use crate::request::{Target, refusal};
 use crate::retries::Retries;
-use crate::{Consistency, Error, Point, Precision, Query, asynchronous, line, point};
+use crate::{Consistency, Error, Point, Precision, Query, asynchronous, line, point, transport};
 
 /// Longest time until a server accepts a connection.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
@@ -226,7 +227,7 @@ fn agent(trusted: Vec<Certificate<'static>>) -> Agent {
         .user_agent(concat!("tidemark-client/", env!("CARGO_PKG_VERSION")))
         .tls_config(tls)
         .build();
-    Agent::new_with_config(config)
+    Agent::with_parts(config, transport::connector(), DefaultResolver::default())
 }
 
 /// What the machine trusts.

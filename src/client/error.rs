@@ -36,14 +36,40 @@ impl Error {
             false => text,
         };
         match status {
+            501 | 505 => Self::Refused { status, message },
+            500.. if is_permanent(&message) => Self::Refused { status, message },
+            // This includes a 5xx "partial write", which means that too few replicas acknowledged the write.
             408 | 429 | 500.. => Self::Unavailable { message, status: Some(status), retry_after },
             400 if message.starts_with("partial write") => {
                 let dropped = message.rsplit_once("dropped=").and_then(|(_, count)| count.parse().ok());
-                Self::Partial { message, dropped }
+                // Servers do not count lines that they cannot parse, so zero means that the number is
+                // unknown.
+                Self::Partial { message, dropped: dropped.filter(|count| *count > 0) }
             }
             _ => Self::Refused { status, message },
         }
     }
+}
+
+/// Returns whether the message of a 5xx response describes an error that a retry cannot fix.
+///
+/// Only the start of the message counts: after "write failed:", the same words may come from a lagging
+/// replica.
+fn is_permanent(message: &str) -> bool {
+    message.starts_with("retention policy not found")
+        || message.starts_with("database not found")
+        || exceeds_size_limit(message)
+}
+
+/// Returns whether the message of a 5xx response says that the body can never fit. Older Tidemark servers
+/// report two such limits without using status 413.
+fn exceeds_size_limit(message: &str) -> bool {
+    let exceeds_body_pool = || {
+        let sizes = message.strip_prefix("no room for ")?;
+        let (wanted, limit) = sizes.split_once(" bytes of a request body; the pool has ")?;
+        Some(wanted.parse::<u64>().ok()? > limit.parse().ok()?)
+    };
+    message.starts_with("journal record exceeded") || exceeds_body_pool() == Some(true)
 }
 
 impl fmt::Display for Error {

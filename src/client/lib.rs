@@ -42,6 +42,7 @@ mod query;
 mod request;
 mod retries;
 mod row;
+mod transport;
 mod value;
 mod writer;
 

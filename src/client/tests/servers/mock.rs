@@ -1,8 +1,9 @@
 //! A server that gives prepared answers, one after the other, and remembers what was asked.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use flate2::read::GzDecoder;
 
@@ -42,13 +43,40 @@ impl Mock {
     }
 }
 
+/// A server whose connections the test handles itself.
+pub struct Listener {
+    pub url: String,
+    listener: TcpListener,
+}
+
+impl Listener {
+    pub fn new() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        Self { url: format!("http://{}", listener.local_addr().unwrap()), listener }
+    }
+
+    /// Waits for a connection. Reading from it fails after 20 seconds, so that a test cannot hang there.
+    pub fn accept(&self) -> TcpStream {
+        let (stream, _) = self.listener.accept().unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        stream
+    }
+
+    /// Waits for a connection and reads one request from it.
+    pub fn request(&self) -> (TcpStream, Asked) {
+        let stream = self.accept();
+        let request = read(&mut BufReader::new(&stream));
+        (stream, request)
+    }
+}
+
 /// An answer, whose connection ends with it.
 pub fn answer(status: u16, headers: &str, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
 }
 
-fn read(stream: &mut impl BufRead) -> Asked {
+pub fn read(stream: &mut impl BufRead) -> Asked {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         assert!(stream.read_line(&mut head).unwrap() > 0, "a request broke off: {head}");

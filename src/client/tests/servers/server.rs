@@ -223,6 +223,17 @@ fn numbers_round_trip_exactly() {
 }
 
 #[test]
+fn an_unknown_retention_policy_is_a_permanent_error() {
+    let server = Server::start();
+    let client = server.with_database("d").retention_policy("none").retry_for(Duration::ZERO);
+    let error = client.write([Point::new("m").field("v", 1)]).unwrap_err();
+    assert!(
+        matches!(&error, Error::Refused { message, .. } if message.contains("retention policy not found")),
+        "{error:?}"
+    );
+}
+
+#[test]
 fn any_name_can_be_asked_for() {
     let server = Server::start();
     let client = server.with_database(r#"a "b" c' ; DROP DATABASE d"#);

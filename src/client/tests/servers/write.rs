@@ -1,11 +1,13 @@
 //! Writes, and what refusals mean.
 
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::thread;
 use std::time::Duration;
 
 use tidemark_client::{Client, Consistency, Error, Point, Precision};
 
-use crate::mock::{Mock, answer};
+use crate::mock::{Listener, Mock, answer};
 
 fn point() -> Point {
     Point::new("m").field("v", 1).time_ns(5_000_000_000)
@@ -61,6 +63,44 @@ fn a_refusal_is_final_and_has_the_words_of_the_server() {
         &format!("{{\"error\":{partial:?}}}"),
         Error::Partial { message: partial.into(), dropped: Some(1) },
     );
+}
+
+#[test]
+fn only_errors_that_can_pass_are_temporary() {
+    let check = |status: u16, message: &str, is_temporary: bool| {
+        let mock = Mock::new(vec![answer(status, "", &format!("{{\"error\":{message:?}}}"))]);
+        let error = Client::new(&mock.url).retry_for(Duration::ZERO).write([point()]).unwrap_err();
+        assert_eq!((error.is_temporary(), error.to_string().as_str()), (is_temporary, message));
+    };
+    check(500, "retention policy not found: year", false);
+    check(500, "database not found: d", false);
+    check(500, "journal record exceeded: 9 wanted, 8 allowed", false);
+    check(503, "no room for 9 bytes of a request body; the pool has 8", false);
+    check(413, "Request Entity Too Large", false);
+    check(501, "Not Implemented", false);
+    check(503, "no room for 8 bytes of a request body; the pool has 8", true);
+    check(503, "partial write", true);
+    check(500, "partial write", true);
+    check(503, "write failed: database not found: d", true);
+    check(500, "engine: cache-max-memory-size exceeded: (9/8)", true);
+    check(500, "timeout", true);
+    check(502, "Bad Gateway", true);
+    check(429, "Too Many Requests", true);
+}
+
+#[test]
+fn a_large_write_that_is_rejected_unread_reports_the_rejection() {
+    let listener = Listener::new();
+    let client = Client::new(&listener.url).retry_for(Duration::ZERO);
+    // Even compressed, the body is larger than the socket buffers.
+    let line = |n: u64| format!("m v={}\n", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let lines: String = (0..500_000).map(line).collect();
+    let writing = thread::spawn(move || client.write_lines(&lines));
+    let mut stream = listener.accept();
+    BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+    stream.write_all(answer(401, "", "no").as_bytes()).unwrap();
+    drop(stream);
+    assert_eq!(writing.join().unwrap(), Err(Error::Refused { status: 401, message: "no".into() }));
 }
 
 #[test]
