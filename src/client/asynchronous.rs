@@ -18,14 +18,13 @@
 //! often uses a [`Writer`], which has one thread for all its points.
 
 use std::borrow::Borrow;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::thread;
 
 use serde::de::DeserializeOwned;
 
 use crate::buffer::Buffer;
-use crate::{Batching, Error, Point, Unwritten, Value};
+use crate::{Batching, Error, Point, Unwritten, UnwrittenBatch, Value};
 
 /// Rows that are read ahead of the task.
 const ROWS_AHEAD: usize = 1_000;
@@ -95,27 +94,34 @@ impl<T> Rows<T> {
 
 /// See [`crate::Writer`]. Tasks may share it.
 ///
-/// One that is dropped writes what waits while the program goes on, but nobody hears of what fails: [`close`](Self::close) it.
+/// Call [`close`](Self::close) before the program exits. A writer that is only dropped sends its remaining
+/// points in the background.
 #[derive(Debug)]
 pub struct Writer(Arc<Buffer>);
 
 impl Writer {
     pub fn new(client: Client, batching: Batching) -> Self {
-        let buffer = Arc::new(Buffer::new(client.0, batching));
-        let sender = Arc::clone(&buffer);
-        thread::spawn(move || sender.send_batches());
-        Self(buffer)
+        Self(Buffer::start(client.0, batching, None).0)
+    }
+
+    /// See [`crate::Writer::with_error_callback`].
+    pub fn with_error_callback(
+        client: Client,
+        batching: Batching,
+        on_error: impl FnMut(&UnwrittenBatch) + Send + 'static,
+    ) -> Self {
+        Self(Buffer::start(client.0, batching, Some(Box::new(on_error))).0)
     }
 
     /// See [`crate::Writer::write`]. The point is accepted when the future ends, not if it is dropped before.
     pub async fn write(&self, point: &Point) -> Result<(), Error> {
         let line = self.0.line(point)?;
-        poll_fn(|task| self.0.poll(task, |state| self.0.try_accept(state, &line))).await
+        self.0.wait_until_async(|state| self.0.try_accept(state, &line)).await
     }
 
     pub async fn flush(&self) -> Result<(), Unwritten> {
         let flush = self.0.begin_flush();
-        poll_fn(|task| self.0.poll(task, |state| flush.try_end(state))).await
+        self.0.wait_until_async(|state| flush.try_end(state)).await
     }
 
     pub async fn close(self) -> Result<(), Unwritten> {

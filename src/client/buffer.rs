@@ -2,18 +2,25 @@
 //!
 //! ```text
 //! write ──► batches that wait ──► the one being sent ──► stored
-//!           └────── buffer of limited size ──────┘  └──► unwritten, until `flush` or `close` hands it over
+//!                   ▲                 │     └──────────► failed: error callback, `Failures`
+//!                   └── two halves ───┘ too large
 //! ```
 //!
-//! A point that was accepted is in one of these places. Who brings one while the buffer is full waits for room, as a thread or
-//! as a task: both try the same step again whenever a batch is settled.
+//! Every accepted point is in exactly one of these places, and points are sent in order. While the buffer is
+//! full, a thread or task that writes waits, and tries again whenever a batch is settled.
 
-use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
+use crate::failures::{self, Failures};
 use crate::{Batching, Client, Error, Point, Unwritten, UnwrittenBatch, point};
+
+pub(crate) type ErrorCallback = Box<dyn FnMut(&UnwrittenBatch) + Send>;
 
 /// Servers take bodies of 25 MB unless told otherwise.
 const BATCH_BYTES_MAX: usize = 8 << 20;
@@ -32,52 +39,106 @@ pub(crate) struct State {
     waiting: VecDeque<Batch>,
     /// Of batches that wait or are on their way.
     pending_bytes: usize,
-    unwritten: Vec<UnwrittenBatch>,
-    unwritten_bytes: usize,
+    failures: Failures,
     /// Points since the beginning; those that are settled are stored or unwritten.
     accepted: u64,
     settled: u64,
     /// Points up to this one are sent without waiting for more.
     hurried: u64,
-    flush: Option<Flush>,
+    /// The flushes in progress, by waiter id.
+    flushes: BTreeMap<u64, Deadline>,
     is_closing: bool,
-    /// Tasks that wait until a batch is settled.
-    tasks: Vec<Waker>,
+    /// Tasks that wait until a batch is settled, by waiter id.
+    tasks: BTreeMap<u64, Waker>,
+    next_waiter_id: u64,
 }
 
 #[derive(Debug)]
 struct Batch {
     lines: String,
-    points: usize,
+    /// The offset at which each point ends. Newlines do not show this, because strings may contain them.
+    ends: Vec<usize>,
     begun: Instant,
 }
 
-/// Somebody waits for all points up to one. The last who asked is in the state.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Flush {
-    wanted: u64,
-    /// Until then they are tried again; `None` for ever.
-    until: Option<Instant>,
+impl Batch {
+    fn points(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Removes and returns the second half of a batch that has at least two points.
+    fn split_off_half(&mut self) -> Self {
+        let half = self.points() / 2;
+        let offset = self.ends[half - 1];
+        let ends = self.ends.drain(half..).map(|end| end - offset).collect();
+        let lines = self.lines.split_off(offset);
+        self.lines.shrink_to_fit();
+        Self { lines, ends, begun: self.begun }
+    }
 }
 
-impl Flush {
+/// A flush retries the first `points` points until `until`.
+#[derive(Debug, Clone, Copy)]
+struct Deadline {
+    points: u64,
+    until: Instant,
+}
+
+/// Removes a caller's waker and deadline from the state when the call ends or its future is dropped.
+struct Waiter<'b> {
+    buffer: &'b Buffer,
+    id: u64,
+}
+
+impl<'b> Waiter<'b> {
+    fn new(buffer: &'b Buffer, state: &mut State) -> Self {
+        state.next_waiter_id += 1;
+        Self { buffer, id: state.next_waiter_id }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let mut state = self.buffer.state();
+        state.flushes.remove(&self.id);
+        let waker = state.tasks.remove(&self.id);
+        // Dropping a waker may drop a task, whose futures take the lock.
+        drop(state);
+        drop(waker);
+    }
+}
+
+/// A flush in progress, which waits for the points that were accepted before it began.
+pub(crate) struct Flush<'b> {
+    points: u64,
+    _waiter: Waiter<'b>,
+}
+
+impl Flush<'_> {
+    pub fn is_done(&self, state: &State) -> bool {
+        state.settled >= self.points
+    }
+
     /// `None` while some of the points are not settled.
     pub fn try_end(&self, state: &mut State) -> Option<Result<(), Unwritten>> {
-        if state.settled < self.wanted {
-            return None;
-        }
-        if state.flush == Some(*self) {
-            state.flush = None;
-        }
-        state.unwritten_bytes = 0;
-        let batches = std::mem::take(&mut state.unwritten);
-        Some(if batches.is_empty() { Ok(()) } else { Err(Unwritten { batches }) })
+        self.is_done(state).then(|| state.failures.take())
     }
 }
 
 impl Buffer {
-    pub fn new(client: Client, batching: Batching) -> Self {
+    fn new(client: Client, batching: Batching) -> Self {
         Self { client, batching, state: Mutex::default(), changed: Condvar::new() }
+    }
+
+    /// Creates a buffer and starts the thread that sends its batches.
+    pub fn start(
+        client: Client,
+        batching: Batching,
+        on_error: Option<ErrorCallback>,
+    ) -> (Arc<Self>, JoinHandle<()>) {
+        let buffer = Arc::new(Self::new(client, batching));
+        let sender = Arc::clone(&buffer);
+        (buffer, thread::spawn(move || sender.send_batches(on_error)))
     }
 
     pub fn line(&self, point: &Point) -> Result<String, Error> {
@@ -97,21 +158,26 @@ impl Buffer {
         }
     }
 
-    /// Tries a step once. If it has no result, the task is woken to try again.
-    pub fn poll<T>(&self, task: &Context<'_>, step: impl FnOnce(&mut State) -> Option<T>) -> Poll<T> {
-        let mut state = self.state();
-        match step(&mut state) {
-            Some(done) => Poll::Ready(done),
-            None => {
-                state.tasks.push(task.waker().clone());
-                Poll::Pending
+    /// Like [`wait_until`](Self::wait_until), but suspends the task instead of blocking the thread.
+    pub async fn wait_until_async<T>(&self, mut step: impl FnMut(&mut State) -> Option<T>) -> T {
+        let mut waiter = None;
+        poll_fn(|task| {
+            let mut state = self.state();
+            if let Some(done) = step(&mut state) {
+                return Poll::Ready(done);
             }
-        }
+            let id = waiter.get_or_insert_with(|| Waiter::new(self, &mut state)).id;
+            let replaced = state.tasks.insert(id, task.waker().clone());
+            drop(state);
+            drop(replaced);
+            Poll::Pending
+        })
+        .await
     }
 
     /// `None` while there is no room.
     pub fn try_accept(&self, state: &mut State, line: &str) -> Option<Result<(), Error>> {
-        let kept = state.pending_bytes + state.unwritten_bytes;
+        let kept = state.pending_bytes + state.failures.retryable_bytes();
         // A line that is longer than the buffer goes alone.
         if kept > 0 && kept + line.len() > self.batching.buffer_bytes {
             if state.pending_bytes == 0 {
@@ -122,13 +188,13 @@ impl Buffer {
             return None;
         }
         if state.waiting.back().is_none_or(|batch| self.is_full(batch)) {
-            state.waiting.push_back(Batch { lines: String::new(), points: 0, begun: Instant::now() });
+            state.waiting.push_back(Batch { lines: String::new(), ends: Vec::new(), begun: Instant::now() });
         }
         let batch = state.waiting.back_mut().expect("BUG: a batch was just made");
         batch.lines.push_str(line);
-        batch.points += 1;
+        batch.ends.push(batch.lines.len());
         // The sender sleeps until the first point's time is over, or a batch is full.
-        if batch.points == 1 || self.is_full(batch) {
+        if batch.points() == 1 || self.is_full(batch) {
             self.changed.notify_all();
         }
         state.pending_bytes += line.len();
@@ -136,14 +202,15 @@ impl Buffer {
         Some(Ok(()))
     }
 
-    pub fn begin_flush(&self) -> Flush {
+    pub fn begin_flush(&self) -> Flush<'_> {
         let mut state = self.state();
-        let until = Instant::now().checked_add(self.client.retry_time());
-        let flush = Flush { wanted: state.accepted, until };
-        state.hurried = state.accepted;
-        state.flush = Some(flush);
+        let (points, waiter) = (state.accepted, Waiter::new(self, &mut state));
+        if let Some(until) = Instant::now().checked_add(self.client.retry_time()) {
+            state.flushes.insert(waiter.id, Deadline { points, until });
+        }
+        state.hurried = points;
         self.changed.notify_all();
-        flush
+        Flush { points, _waiter: waiter }
     }
 
     /// Sends what waits; the sender's thread ends then.
@@ -153,7 +220,7 @@ impl Buffer {
     }
 
     /// The sender's thread.
-    pub fn send_batches(&self) {
+    fn send_batches(&self, mut on_error: Option<ErrorCallback>) {
         let mut last = Ok(());
         while let Some((batch, retry_for)) = self.next_batch() {
             // Who flushes waits once for a server that is away, not once for every batch.
@@ -161,7 +228,10 @@ impl Buffer {
             if !is_over || !last.as_ref().is_err_and(Error::is_temporary) {
                 last = self.client.write_lines_for(&batch.lines, retry_for);
             }
-            self.settle(batch, last.clone());
+            match &last {
+                Err(error) if error.is_too_large() && batch.points() > 1 => self.split(batch),
+                written => self.settle(batch, written.clone(), on_error.as_mut()),
+            }
         }
     }
 
@@ -184,31 +254,52 @@ impl Buffer {
             let rest = self.batching.interval - age;
             state = self.changed.wait_timeout(state, rest).unwrap_or_else(PoisonError::into_inner).0;
         }
-        let mut retry_for = self.client.retry_time();
-        if let Some(Flush { wanted, until: Some(until) }) = state.flush
-            && state.settled < wanted
-        {
-            retry_for = retry_for.min(until.saturating_duration_since(Instant::now()));
-        }
+        let flushes = state.flushes.values().filter(|flush| state.settled < flush.points);
+        let time_left = flushes.map(|flush| flush.until.saturating_duration_since(Instant::now()));
+        let retry_for = time_left.fold(self.client.retry_time(), Duration::min);
         state.waiting.pop_front().map(|batch| (batch, retry_for))
     }
 
-    fn settle(&self, batch: Batch, written: Result<(), Error>) {
+    /// Puts a batch that is too large for the server back at the front of the queue, in two halves.
+    fn split(&self, mut batch: Batch) {
+        let points = batch.points() as u64;
+        let second = batch.split_off_half();
         let mut state = self.state();
-        state.pending_bytes -= batch.lines.len();
-        state.settled += batch.points as u64;
-        if let Err(error) = written {
-            state.unwritten_bytes += batch.lines.len();
-            state.unwritten.push(UnwrittenBatch { lines: batch.lines, points: batch.points, error });
+        // The halves are not full, but must not wait for more points.
+        state.hurried = state.hurried.max(state.settled + points);
+        state.waiting.push_front(second);
+        state.waiting.push_front(batch);
+    }
+
+    /// Records the outcome of a batch. The callback runs first, so that it has returned when a flush ends.
+    fn settle(&self, batch: Batch, written: Result<(), Error>, on_error: Option<&mut ErrorCallback>) {
+        let (bytes, points) = (batch.lines.len(), batch.points());
+        let failed = written.err().map(|error| UnwrittenBatch { lines: batch.lines, points, error });
+        // A panic must not end this thread, or every later flush would wait forever.
+        let is_reported = (failed.as_ref().zip(on_error)).is_some_and(|(batch, on_error)| {
+            panic::catch_unwind(AssertUnwindSafe(|| on_error(batch))).is_ok()
+        });
+
+        let mut state = self.state();
+        state.pending_bytes -= bytes;
+        state.settled += points as u64;
+        let mut warning = None;
+        match failed {
+            Some(batch) if is_reported => state.failures.count(batch),
+            Some(batch) => warning = state.failures.keep(batch, self.batching.buffer_bytes),
+            None => {}
         }
         let tasks = std::mem::take(&mut state.tasks);
         drop(state);
         self.changed.notify_all();
-        tasks.into_iter().for_each(Waker::wake);
+        tasks.into_values().for_each(Waker::wake);
+        if let Some(warning) = warning {
+            failures::warn(&warning);
+        }
     }
 
     fn is_full(&self, batch: &Batch) -> bool {
-        batch.points >= self.batching.points || batch.lines.len() >= BATCH_BYTES_MAX
+        batch.points() >= self.batching.points || batch.lines.len() >= BATCH_BYTES_MAX
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -239,9 +330,18 @@ mod tests {
         }
         let flush = buffer.begin_flush();
         buffer.close();
-        buffer.send_batches();
+        buffer.send_batches(None);
         assert_eq!(buffer.wait_until(|state| flush.try_end(state)).unwrap_err().points(), 3);
         silent.set_nonblocking(true).unwrap();
         assert_eq!(std::iter::from_fn(|| silent.accept().ok()).count(), 1);
+    }
+
+    #[test]
+    fn a_cancelled_flush_does_not_shorten_retries() {
+        let retry_for = Duration::from_secs(60);
+        let buffer = Buffer::new(Client::new("127.0.0.1").retry_for(retry_for), Batching::default());
+        buffer.wait_until(|state| buffer.try_accept(state, "m v=1\n")).unwrap();
+        drop(buffer.begin_flush());
+        assert_eq!(buffer.next_batch().unwrap().1, retry_for);
     }
 }

@@ -19,14 +19,23 @@ pub enum Error {
     Unavailable { message: String, status: Option<u16>, retry_after: Option<Duration> },
     /// The answer broke off, or does not fit the type of the rows.
     Answer(String),
-    /// The buffer of a [`Writer`](crate::Writer) is full of what could not be written. Its `flush` hands that over.
+    /// The buffer of a [`Writer`](crate::Writer) is full of batches whose retries ran out while the server
+    /// was unavailable. Its `flush` returns them and frees the buffer.
     BufferFull,
+    /// Stands for failed batches whose lines a [`Writer`](crate::Writer) no longer holds. `last` is the error
+    /// of the most recent one.
+    Summary { batches: usize, last: Box<Error> },
 }
 
 impl Error {
     /// Whether the same may succeed later.
     pub fn is_temporary(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
+    }
+
+    /// Returns whether the server rejected the request for its size, so that smaller requests may succeed.
+    pub(crate) fn is_too_large(&self) -> bool {
+        matches!(self, Self::Refused { status, message } if *status == 413 || exceeds_size_limit(message))
     }
 
     /// What a refusal means; `text` is what the server said.
@@ -81,6 +90,8 @@ impl fmt::Display for Error {
             | Self::Unavailable { message, .. }
             | Self::Answer(message) => f.write_str(message),
             Self::BufferFull => f.write_str("the buffer is full of points that could not be written"),
+            Self::Summary { batches: 1, last } => last.fmt(f),
+            Self::Summary { batches, last } => write!(f, "{batches} batches failed, the last with: {last}"),
         }
     }
 }

@@ -27,7 +27,8 @@
 //!
 //! * [`Point`] writes line protocol: any text stays text.
 //! * [`Client`] sends points and waits until they are stored. It tries again what may succeed later.
-//! * [`Writer`] gathers points of many threads into batches, in a buffer of limited size.
+//! * [`Writer`] gathers points of many threads into batches, in a buffer of limited size. It reports
+//!   failed batches from `flush`, or to a callback.
 //! * [`Query`] binds parameters and reads the answer piece by piece, as rows of your own type.
 //!
 //! These calls block; [`asynchronous`] has the same for tasks, on any runtime. The crate knows nothing of the server's code: what it uses are `/write`, `/query` and `/ping`.
@@ -36,6 +37,7 @@ pub mod asynchronous;
 mod buffer;
 mod client;
 mod error;
+mod failures;
 mod line;
 mod point;
 mod query;

@@ -2,10 +2,10 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::buffer::Buffer;
+use crate::buffer::{Buffer, ErrorCallback};
 use crate::{Client, Error, Point};
 
 /// When a writer sends, and how much it keeps.
@@ -15,7 +15,8 @@ pub struct Batching {
     pub points: usize,
     /// A smaller one is sent when its first point has waited so long.
     pub interval: Duration,
-    /// Bytes of line protocol that may wait, be on their way, or be unwritten.
+    /// The limit for line protocol that is queued, in flight, or out of retries. A writer without an error
+    /// callback also keeps about this much of rejected batches (at least 1 MiB) for its next flush.
     pub buffer_bytes: usize,
 }
 
@@ -27,8 +28,13 @@ impl Default for Batching {
 
 /// Gathers points into batches and writes them. Threads may share it.
 ///
-/// [`close`](Self::close) it at the end: that says what was not written. A writer that is only dropped writes what waits as well,
-/// but nobody hears of what fails.
+/// A batch that the server finds too large is split in half until it fits. A batch that the server rejects,
+/// wholly or in part, leaves the buffer and does not hold up later points.
+///
+/// [`flush`](Self::flush) and [`close`](Self::close) return the batches that failed. A program that rarely
+/// flushes should use [`with_error_callback`](Self::with_error_callback). Dropping a writer also sends its
+/// points. If points are lost and neither a flush nor a callback can report them, the writer prints a warning
+/// to standard error.
 #[derive(Debug)]
 pub struct Writer {
     buffer: Arc<Buffer>,
@@ -37,15 +43,42 @@ pub struct Writer {
 
 impl Writer {
     pub fn new(client: Client, batching: Batching) -> Self {
-        let buffer = Arc::new(Buffer::new(client, batching));
-        let sender = Arc::clone(&buffer);
-        Self { buffer, sending: Some(thread::spawn(move || sender.send_batches())) }
+        Self::start(client, batching, None)
+    }
+
+    /// Creates a writer that calls `on_error` with each batch that is rejected or runs out of retries.
+    ///
+    /// The writer then discards the batch, so [`write`](Self::write) does not fail with
+    /// [`Error::BufferFull`]. The next flush still fails, with an [`Error::Summary`]. To keep points through
+    /// long outages, save them in the callback or raise [`Client::retry_for`].
+    ///
+    /// The callback runs on the writer's thread, and no batch is sent until it returns. It must not call this
+    /// writer. If it panics, the batch is handled as if there were no callback.
+    ///
+    /// ```no_run
+    /// # use tidemark_client::{Batching, Client, Writer};
+    /// let client = Client::new("http://127.0.0.1:8086").database("weather");
+    /// let writer = Writer::with_error_callback(client, Batching::default(), |batch| {
+    ///     eprintln!("a batch of {} points failed: {}", batch.points, batch.error);
+    /// });
+    /// ```
+    pub fn with_error_callback(
+        client: Client,
+        batching: Batching,
+        on_error: impl FnMut(&UnwrittenBatch) + Send + 'static,
+    ) -> Self {
+        Self::start(client, batching, Some(Box::new(on_error)))
+    }
+
+    fn start(client: Client, batching: Batching, on_error: Option<ErrorCallback>) -> Self {
+        let (buffer, sending) = Buffer::start(client, batching, on_error);
+        Self { buffer, sending: Some(sending) }
     }
 
     /// Accepts a point; waits for room while the buffer is full.
     ///
-    /// An error says that the point was not accepted: line protocol cannot say it, or the buffer is full of what could not be
-    /// written.
+    /// An error means that the point was not accepted: it is invalid, or the buffer is full of batches that
+    /// ran out of retries.
     pub fn write(&self, point: &Point) -> Result<(), Error> {
         let line = self.buffer.line(point)?;
         self.buffer.wait_until(|state| self.buffer.try_accept(state, &line))
@@ -53,36 +86,35 @@ impl Writer {
 
     /// Sends what has been accepted so far, and waits until it is stored or given up.
     ///
-    /// The error holds everything that was not written since the last call.
+    /// The error covers every batch that failed since the last call.
     pub fn flush(&self) -> Result<(), Unwritten> {
         let flush = self.buffer.begin_flush();
         self.buffer.wait_until(|state| flush.try_end(state))
     }
 
     /// As [`flush`](Self::flush), and ends the writer.
-    pub fn close(mut self) -> Result<(), Unwritten> {
-        self.end()
-    }
-
-    fn end(&mut self) -> Result<(), Unwritten> {
-        let Some(sending) = self.sending.take() else { return Ok(()) };
-        let flushed = self.flush();
-        self.buffer.close();
-        // Everything is settled: its thread has nothing left to do.
-        let _ = sending.join();
-        flushed
+    pub fn close(self) -> Result<(), Unwritten> {
+        self.flush()
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        let _ = self.end();
+        // Failures stay in the buffer, which reports them when it is dropped.
+        let flush = self.buffer.begin_flush();
+        self.buffer.wait_until(|state| flush.is_done(state).then_some(()));
+        self.buffer.close();
+        if let Some(sending) = self.sending.take() {
+            let _ = sending.join();
+        }
     }
 }
 
 /// What a writer could not write, oldest first.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Unwritten {
+    /// Batches whose lines were not kept are combined into a last entry with an [`Error::Summary`]. Its
+    /// `lines` are empty, and its `points` are the number of points that they failed to store.
     pub batches: Vec<UnwrittenBatch>,
 }
 
@@ -95,14 +127,20 @@ pub struct UnwrittenBatch {
     pub error: Error,
 }
 
+impl UnwrittenBatch {
+    /// Returns the number of points that the server dropped, or all points if it gave no number.
+    pub(crate) fn missing_points(&self) -> usize {
+        match self.error {
+            Error::Partial { dropped: Some(dropped), .. } => dropped.min(self.points),
+            _ => self.points,
+        }
+    }
+}
+
 impl Unwritten {
     /// Those that are not stored, as far as the server told.
     pub fn points(&self) -> usize {
-        let missing = |batch: &UnwrittenBatch| match batch.error {
-            Error::Partial { dropped: Some(dropped), .. } => dropped,
-            _ => batch.points,
-        };
-        self.batches.iter().map(missing).sum()
+        self.batches.iter().map(UnwrittenBatch::missing_points).sum()
     }
 }
 

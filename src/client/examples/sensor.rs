@@ -18,7 +18,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
 
     // While the server is away, points wait in the writer's buffer.
-    let writer = Writer::new(client, Batching { interval: Duration::from_secs(5), ..Batching::default() });
+    let batching = Batching { interval: Duration::from_secs(5), ..Batching::default() };
+    let writer = Writer::with_error_callback(client, batching, |batch| {
+        eprintln!("a batch of {} samples failed: {}", batch.points, batch.error);
+    });
     for _ in 0..samples {
         let load = fs::read_to_string("/proc/loadavg")?;
         let mut numbers = load.split([' ', '/']);

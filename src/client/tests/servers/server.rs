@@ -234,6 +234,19 @@ fn an_unknown_retention_policy_is_a_permanent_error() {
 }
 
 #[test]
+fn a_writer_splits_batches_to_fit_the_body_limit() {
+    let server = Server::start_with(Client::new, &[("HTTP_MAX_BODY_SIZE", "200")]);
+    let client = server.with_database("d");
+    let writer = Writer::new(client.clone(), Batching::default());
+    for n in 0..100 {
+        writer.write(&Point::new("m").field("n", n).time_ns(n)).unwrap();
+    }
+    writer.close().unwrap();
+    let rows: Result<Vec<(i64, i64)>, Error> = client.query("SELECT n FROM m").rows().unwrap().collect();
+    assert_eq!(rows, Ok((0..100).map(|n| (n, n)).collect()));
+}
+
+#[test]
 fn any_name_can_be_asked_for() {
     let server = Server::start();
     let client = server.with_database(r#"a "b" c' ; DROP DATABASE d"#);

@@ -1,5 +1,7 @@
 //! The writer: batches, the limits of its buffer, and what it could not write.
 
+use std::process::Command;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
@@ -72,8 +74,9 @@ fn a_full_buffer_makes_callers_wait_until_there_is_room() {
 
 #[test]
 fn a_buffer_full_of_unwritten_points_takes_no_more_until_it_is_flushed() {
-    let mock = Mock::new(vec![answer(400, "", ""), stored()]);
-    let writer = Writer::new(Client::new(&mock.url), Batching { buffer_bytes: 10, ..batches(1) });
+    let mock = Mock::new(vec![answer(503, "", ""), stored()]);
+    let client = Client::new(&mock.url).retry_for(Duration::ZERO);
+    let writer = Writer::new(client, Batching { buffer_bytes: 10, ..batches(1) });
     writer.write(&point(1)).unwrap();
     assert_eq!(writer.write(&point(2)), Err(Error::BufferFull));
     assert_eq!(writer.flush().unwrap_err().points(), 1);
@@ -92,4 +95,88 @@ fn a_writer_that_is_dropped_writes_what_waits() {
     block_on(writer.write(&point(2))).unwrap();
     drop(writer);
     assert_eq!(mock.asked()[1].body, "m v=2i 2\n");
+}
+
+#[test]
+fn rejected_batches_leave_the_buffer() {
+    let partial = answer(400, "", r#"{"error":"partial write: field type conflict dropped=1"}"#);
+    let mock = Mock::new(vec![partial.clone(), answer(404, "", ""), partial, stored()]);
+    let writer = Writer::new(Client::new(&mock.url), Batching { buffer_bytes: 10, ..batches(1) });
+    for number in 0..4 {
+        writer.write(&point(number)).unwrap();
+    }
+    let lines: Vec<_> = writer.close().unwrap_err().batches.into_iter().map(|batch| batch.lines).collect();
+    assert_eq!(lines, ["m v=0i 0\n", "m v=1i 1\n", "m v=2i 2\n"]);
+}
+
+#[test]
+fn unparsable_points_count_as_unwritten() {
+    let partial = r#"{"error":"partial write: unable to parse 'm': time outside range dropped=0"}"#;
+    let mock = Mock::new(vec![answer(400, "", partial)]);
+    let writer = Writer::new(Client::new(&mock.url), batches(2));
+    writer.write(&point(1)).unwrap();
+    writer.write(&point(i64::MAX)).unwrap();
+    assert_eq!(writer.close().unwrap_err().points(), 2);
+}
+
+#[test]
+fn a_batch_that_is_too_large_is_split_between_points() {
+    let never_fits = answer(503, "", "no room for 9 bytes of a request body; the pool has 8");
+    for too_large in [answer(413, "", ""), never_fits] {
+        let mock = Mock::new(vec![too_large.clone(), stored(), too_large.clone(), too_large, stored()]);
+        let writer = Writer::new(Client::new(&mock.url).retry_for(Duration::ZERO), batches(3));
+        for time in 0..3 {
+            writer.write(&Point::new("m").field("s", "a\nb").time_ns(time)).unwrap();
+        }
+        let lines =
+            |times: &[i64]| times.iter().map(|time| format!("m s=\"a\nb\" {time}\n")).collect::<String>();
+        // A single point that is too large is reported.
+        let unwritten = writer.close().unwrap_err();
+        assert_eq!((unwritten.points(), &unwritten.batches[0].lines), (1, &lines(&[1])));
+        let bodies: Vec<String> = mock.asked().into_iter().map(|asked| asked.body).collect();
+        assert_eq!(bodies, [lines(&[0, 1, 2]), lines(&[0]), lines(&[1, 2]), lines(&[1]), lines(&[2])]);
+    }
+}
+
+#[test]
+fn the_callback_gets_every_failed_batch_without_a_flush() {
+    let mock = Mock::new(vec![answer(400, "", "no"), answer(503, "", "busy"), stored()]);
+    let client = Client::new(&mock.url).retry_for(Duration::ZERO);
+    let (sender, failed) = mpsc::channel();
+    let writer =
+        Writer::with_error_callback(client, Batching { buffer_bytes: 10, ..batches(1) }, move |batch| {
+            sender.send(format!("{}: {}", batch.error, batch.lines)).unwrap();
+        });
+    for number in 0..3 {
+        writer.write(&point(number)).unwrap();
+    }
+    assert_eq!(failed.iter().take(2).collect::<Vec<_>>(), ["no: m v=0i 0\n", "busy: m v=1i 1\n"]);
+    let unwritten = writer.close().unwrap_err();
+    assert_eq!(unwritten.to_string(), "2 points were not written: 2 batches failed, the last with: busy");
+    assert_eq!(mock.asked()[2].body, "m v=2i 2\n");
+}
+
+#[test]
+fn a_panic_in_the_callback_loses_no_batch() {
+    let mock = Mock::new(vec![answer(400, "", ""), stored()]);
+    let client = Client::new(&mock.url).asynchronous();
+    let writer = asynchronous::Writer::with_error_callback(client, batches(1), |_| panic!("in the callback"));
+    block_on(writer.write(&point(1))).unwrap();
+    block_on(writer.write(&point(2))).unwrap();
+    assert_eq!(block_on(writer.close()).unwrap_err().batches[0].lines, "m v=1i 1\n");
+    assert_eq!(mock.asked()[1].body, "m v=2i 2\n");
+}
+
+#[test]
+fn a_dropped_writer_reports_failures_on_standard_error() {
+    // The test runs itself as a child process to capture its standard error.
+    const URL: &str = "TIDEMARK_TEST_MOCK_URL";
+    if let Ok(url) = std::env::var(URL) {
+        return Writer::new(Client::new(&url), batches(2)).write(&point(1)).unwrap();
+    }
+    let mock = Mock::new(vec![answer(400, "", "no")]);
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.arg("a_dropped_writer_reports_failures_on_standard_error").env(URL, &mock.url);
+    let stderr = String::from_utf8(child.output().unwrap().stderr).unwrap();
+    assert!(stderr.contains("1 points were not written: no"), "{stderr}");
 }

@@ -1,0 +1,123 @@
+//! The batches that a writer failed to write since its last flush.
+//!
+//! Every failed point is counted. Lines are kept as follows, so that memory stays bounded:
+//!
+//! | The batch | Its lines |
+//! |---|---|
+//! | was passed to the error callback | are not kept |
+//! | ran out of retries | are kept, and take up space in the writer's buffer |
+//! | got a final response | are kept outside the buffer, up to a limit |
+
+use std::io::{self, Write};
+use std::mem;
+
+use crate::{Error, Unwritten, UnwrittenBatch};
+
+/// The least space for rejected batches, so that a writer with a tiny buffer still reports their details.
+const REJECTED_BYTES_MIN: usize = 1 << 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    batches: Vec<UnwrittenBatch>,
+    /// Bytes of the lines in `batches` that ran out of retries.
+    retryable_bytes: usize,
+    /// Memory used by the other `batches`.
+    rejected_bytes: usize,
+    summary: Option<Summary>,
+}
+
+/// The failed batches whose lines are not kept.
+#[derive(Debug)]
+struct Summary {
+    batches: usize,
+    points: usize,
+    last: Error,
+}
+
+impl Failures {
+    /// Returns the bytes that count against the writer's buffer.
+    pub fn retryable_bytes(&self) -> usize {
+        self.retryable_bytes
+    }
+
+    /// Records a batch that the application has not seen. Returns a warning for the first batch since the
+    /// last flush whose lines are discarded.
+    pub fn keep(&mut self, batch: UnwrittenBatch, buffer_bytes: usize) -> Option<String> {
+        if batch.error.is_temporary() {
+            self.retryable_bytes += batch.lines.len();
+        } else if self.rejected_bytes < buffer_bytes.max(REJECTED_BYTES_MIN) {
+            self.rejected_bytes += size_of_val(&batch) + batch.lines.len() + batch.error.to_string().len();
+        } else {
+            let warning = self.summary.is_none().then(|| {
+                format!(
+                    "discarding rejected points; call Writer::flush or set an error callback: {}",
+                    batch.error
+                )
+            });
+            self.count(batch);
+            return warning;
+        }
+        self.batches.push(batch);
+        None
+    }
+
+    /// Records a batch without keeping its lines.
+    pub fn count(&mut self, batch: UnwrittenBatch) {
+        let (batches, points) =
+            self.summary.take().map_or((0, 0), |summary| (summary.batches, summary.points));
+        let points = points.saturating_add(batch.missing_points());
+        self.summary = Some(Summary { batches: batches + 1, points, last: batch.error });
+    }
+
+    /// Returns all failures and forgets them.
+    pub fn take(&mut self) -> Result<(), Unwritten> {
+        (self.retryable_bytes, self.rejected_bytes) = (0, 0);
+        let mut batches = mem::take(&mut self.batches);
+        batches.extend(self.summary.take().map(|Summary { batches, points, last }| UnwrittenBatch {
+            lines: String::new(),
+            points,
+            error: Error::Summary { batches, last: Box::new(last) },
+        }));
+        if batches.is_empty() { Ok(()) } else { Err(Unwritten { batches }) }
+    }
+}
+
+/// Reports failures that reached neither a flush nor a callback.
+impl Drop for Failures {
+    fn drop(&mut self) {
+        if !self.batches.is_empty()
+            && let Err(unwritten) = self.take()
+        {
+            warn(&format!("a Writer was dropped without being closed, and {unwritten}"));
+        }
+    }
+}
+
+/// Prints to standard error: the last resort when points are lost and no caller can be told.
+pub(crate) fn warn(message: &str) {
+    let _ = writeln!(io::stderr(), "tidemark-client: {message}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_batches_beyond_the_limit_are_only_counted() {
+        let error = Error::Partial { message: "conflict".to_owned(), dropped: Some(1) };
+        let batch =
+            UnwrittenBatch { lines: "m v=1\n".repeat(100_000), points: 100_000, error: error.clone() };
+        let mut failures = Failures::default();
+        let warnings = (0..10).filter_map(|_| failures.keep(batch.clone(), 0)).count();
+        assert_eq!((warnings, failures.retryable_bytes()), (1, 0));
+
+        let unwritten = failures.take().unwrap_err();
+        let error = Error::Summary { batches: 8, last: Box::new(error) };
+        let summary = UnwrittenBatch { lines: String::new(), points: 8, error };
+        assert!(unwritten.batches == [batch.clone(), batch.clone(), summary]);
+        assert_eq!(unwritten.points(), 10);
+
+        failures.keep(batch.clone(), 0);
+        assert!(failures.take() == Err(Unwritten { batches: vec![batch] }), "a flush resets the limit");
+    }
+}
