@@ -14,20 +14,35 @@
 //! # }
 //! ```
 //!
-//! A request is made by a thread of its own, which ends with the answer: no runtime is needed, and none is held up. Who writes
-//! often uses a [`Writer`], which has one thread for all its points.
+//! # Resources
+//!
+//! A client and its clones do their I/O on at most 32 threads, which start on demand and exit when idle.
+//! Further requests queue, and fail with [`Error::Unavailable`] if they have waited longer than the client's
+//! timeout when their turn comes. A write that waits to be retried holds no thread, and neither do [`Rows`]
+//! that are not being read. A [`Writer`] has one thread of its own.
+//!
+//! # Cancellation
+//!
+//! Dropping a request's future, or its [`Rows`], closes the connection, which makes the server cancel a
+//! query. A cancelled write is not retried, and may or may not be stored. A name lookup or TCP connect that
+//! is in progress occupies its thread until it ends, but the request is not sent.
+
+mod connections;
+mod threads;
 
 use std::borrow::Borrow;
-use std::sync::Arc;
-use std::thread;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{fmt, mem, vec};
 
 use serde::de::DeserializeOwned;
 
+pub(crate) use self::connections::Connections;
+use self::connections::{Lease, Request, lock};
+use self::threads::Task;
 use crate::buffer::Buffer;
-use crate::{Batching, Error, Point, Unwritten, UnwrittenBatch, Value};
-
-/// Rows that are read ahead of the task.
-const ROWS_AHEAD: usize = 1_000;
+use crate::retries::Retries;
+use crate::{Batching, Error, Point, Series, SeriesParts, Unwritten, UnwrittenBatch, Value, row};
 
 /// See [`crate::Client`], whose [`asynchronous`](crate::Client::asynchronous) makes it.
 #[derive(Debug, Clone)]
@@ -35,20 +50,26 @@ pub struct Client(pub(crate) crate::Client);
 
 impl Client {
     pub async fn ping(&self) -> Result<String, Error> {
-        let client = self.0.clone();
-        on_a_thread(move || client.ping()).await
+        send(&self.0, Instant::now(), |client| client.ping()).await
     }
 
-    /// See [`crate::Client::write`]. It goes on when the future is dropped.
+    /// See [`crate::Client::write`].
     pub async fn write<P: Borrow<Point>>(&self, points: impl IntoIterator<Item = P>) -> Result<(), Error> {
         let lines = self.0.lines(points)?;
         self.write_lines(lines).await
     }
 
-    /// See [`crate::Client::write_lines`]. It goes on when the future is dropped.
+    /// See [`crate::Client::write_lines`].
     pub async fn write_lines(&self, lines: impl Into<String>) -> Result<(), Error> {
-        let (client, lines) = (self.0.clone(), lines.into());
-        on_a_thread(move || client.write_lines(&lines)).await
+        let lines = Arc::new(lines.into());
+        let mut retries = Retries::new(self.0.retry_time());
+        let mut start = Instant::now();
+        loop {
+            let lines = Arc::clone(&lines);
+            let try_once = move |client: crate::Client| client.write_lines_for(&lines, Duration::ZERO);
+            let Err(error) = send(&self.0, start, try_once).await else { return Ok(()) };
+            start = retries.after(&error).and_then(|wait| Instant::now().checked_add(wait)).ok_or(error)?;
+        }
     }
 
     pub fn query(&self, text: impl Into<String>) -> Query {
@@ -67,28 +88,87 @@ impl Query {
     }
 
     pub async fn rows<T: DeserializeOwned + Send + 'static>(self) -> Result<Rows<T>, Error> {
-        let (sender, rows) = flume::bounded(ROWS_AHEAD);
-        let answer = on_a_thread(move || self.0.rows::<T>()).await?;
-        spawn(move || {
-            // An error here: nobody wants more rows.
-            let _ = answer.into_iter().try_for_each(|row| sender.send(row));
-        })?;
-        Ok(Rows(rows))
+        let client = self.0.client().clone();
+        let (request, queued) = (Request::new(client.connections()), Instant::now());
+        let begin = move |lease: &Lease| {
+            let client = connect(client, lease, queued)?;
+            self.0.with_client(client).series().inspect_err(|_| lease.release())
+        };
+        let parts = request.spawn(queued, begin)?.join().await?;
+        let reader = PartReader { parts: Arc::new(Mutex::new(parts)), pending: None, request };
+        let values = Vec::new().into_iter();
+        Ok(Rows { reader: Some(reader), series: Series::default(), values, read_row: row::read })
     }
 
     pub async fn run(self) -> Result<(), Error> {
-        on_a_thread(move || self.0.run()).await
+        let client = self.0.client().clone();
+        send(&client, Instant::now(), move |client| self.0.with_client(client).run()).await
     }
 }
 
-/// See [`crate::Rows`].
-#[derive(Debug)]
-pub struct Rows<T>(flume::Receiver<Result<T, Error>>);
+/// See [`crate::Rows`]. Dropping it cancels the query.
+pub struct Rows<T> {
+    /// `None` after the end of the response or an error from the server.
+    reader: Option<PartReader>,
+    /// The series of the current rows. Its values have been moved to `values`.
+    series: Series,
+    values: vec::IntoIter<Vec<Value>>,
+    read_row: fn(&Series, Vec<Value>) -> Result<T, Error>,
+}
 
 impl<T> Rows<T> {
-    /// `None` after the last row.
+    /// Returns `None` after the last row. Dropping this future loses no row and does not cancel the query.
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
-        self.0.recv_async().await.ok()
+        loop {
+            if let Some(values) = self.values.next() {
+                return Some((self.read_row)(&self.series, values));
+            }
+            match self.reader.as_mut()?.next().await {
+                Ok(Some(mut series)) => {
+                    self.values = mem::take(&mut series.values).into_iter();
+                    self.series = series;
+                }
+                end => {
+                    self.reader = None;
+                    return end.err().map(Err);
+                }
+            }
+        }
+    }
+}
+
+impl<T> fmt::Debug for Rows<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rows").finish_non_exhaustive()
+    }
+}
+
+/// Reads the parts of a response on demand, each in a job of its own.
+struct PartReader {
+    parts: Arc<Mutex<SeriesParts>>,
+    /// The read in progress. It outlives a dropped call of `next`.
+    pending: Option<Task<Result<Option<Series>, Error>>>,
+    request: Request,
+}
+
+impl PartReader {
+    async fn next(&mut self) -> Result<Option<Series>, Error> {
+        let task = match self.pending.take() {
+            Some(task) => task,
+            None => {
+                let parts = Arc::clone(&self.parts);
+                self.request.spawn(Instant::now(), move |lease| {
+                    let part = lock(&parts).next();
+                    if part.is_none() {
+                        lease.release();
+                    }
+                    part.transpose()
+                })?
+            }
+        };
+        let part = self.pending.insert(task).join().await;
+        self.pending = None;
+        part
     }
 }
 
@@ -135,24 +215,26 @@ impl Drop for Writer {
     }
 }
 
-async fn on_a_thread<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+/// Runs a whole request on a pool thread, at `start` or later. Dropping the future cancels it.
+async fn send<T: Send + 'static>(
+    client: &crate::Client,
+    start: Instant,
+    call: impl FnOnce(crate::Client) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let (sender, done) = flume::bounded(1);
-    spawn(move || {
-        // An error here: nobody waits any more.
-        let _ = sender.send(work());
+    let (request, client) = (Request::new(client.connections()), client.clone());
+    let task = request.spawn(start, move |lease| {
+        let result = call(connect(client, lease, start)?);
+        lease.release();
+        result
     })?;
-    done.recv_async().await.expect("BUG: a request's thread ended without a result")
+    task.join().await
 }
 
-/// The system may have no thread left.
-fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
-    let spawned = thread::Builder::new().name("tidemark-client".to_owned()).spawn(work);
-    let refused = |error: std::io::Error| Error::Unavailable {
-        message: error.to_string(),
-        status: None,
-        retry_after: None,
-    };
-    spawned.map(drop).map_err(refused)
+/// Returns a blocking client that uses the connection of `lease`, for a request that was due at `start`.
+fn connect(client: crate::Client, lease: &Lease, start: Instant) -> Result<crate::Client, Error> {
+    if start.elapsed() > client.request_timeout() {
+        return Err(Error::unavailable("timed out waiting for the client's other requests to finish"));
+    }
+    let agent = lease.acquire().ok_or_else(|| Error::unavailable("the request was cancelled"))?;
+    Ok(client.with_agent(agent))
 }

@@ -12,6 +12,7 @@ use ureq::http::{Request, Response};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem};
 use ureq::unversioned::resolver::DefaultResolver;
 
+use crate::asynchronous::Connections;
 use crate::request::{Target, refusal};
 use crate::retries::Retries;
 use crate::{Consistency, Error, Point, Precision, Query, asynchronous, line, point, transport};
@@ -30,6 +31,8 @@ const CERTIFICATE_FILES: [&str; 3] =
 #[derive(Clone)]
 pub struct Client {
     agent: Agent,
+    /// Used instead of `agent` by asynchronous requests.
+    connections: Arc<Connections>,
     target: Target,
     timeout: Duration,
     retry_for: Duration,
@@ -45,8 +48,10 @@ impl Client {
             false => format!("http://{url}"),
         };
         let trusted = if url.starts_with("https") { trusted_certificates() } else { Vec::new() };
+        let agent = agent(trusted);
         Self {
-            agent: agent(trusted),
+            connections: Connections::new(agent.config().clone()),
+            agent,
             target: Target { url: url.trim_end_matches('/').to_owned(), ..Target::default() },
             timeout: Duration::from_secs(30),
             retry_for: Duration::from_secs(60),
@@ -60,6 +65,7 @@ impl Client {
             return Err(Error::Invalid("there is no certificate to trust".to_owned()));
         }
         self.agent = agent(trusted);
+        self.connections = Connections::new(self.agent.config().clone());
         Ok(self)
     }
 
@@ -132,6 +138,19 @@ impl Client {
     /// The same client for tasks.
     pub fn asynchronous(self) -> asynchronous::Client {
         asynchronous::Client(self)
+    }
+
+    pub(crate) fn connections(&self) -> &Arc<Connections> {
+        &self.connections
+    }
+
+    /// Returns a client that sends its requests through `agent`.
+    pub(crate) fn with_agent(self, agent: Agent) -> Self {
+        Self { agent, ..self }
+    }
+
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.timeout
     }
 
     pub(crate) fn retry_time(&self) -> Duration {

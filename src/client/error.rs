@@ -38,6 +38,11 @@ impl Error {
         matches!(self, Self::Refused { status, message } if *status == 413 || exceeds_size_limit(message))
     }
 
+    /// Returns a temporary error that did not come from a response.
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
+        Self::Unavailable { message: message.into(), status: None, retry_after: None }
+    }
+
     /// What a refusal means; `text` is what the server said.
     pub(crate) fn refusal(status: u16, retry_after: Option<Duration>, text: String) -> Self {
         let message = match text.is_empty() {
@@ -105,7 +110,7 @@ impl From<ureq::Error> for Error {
             // The other side speaks no TLS, or has a certificate that nobody trusts.
             E::Io(error) if error.kind() == ErrorKind::InvalidData => Self::Invalid(error.to_string()),
             E::Io(_) | E::Timeout(_) | E::HostNotFound | E::ConnectionFailed | E::Protocol(_) => {
-                Self::Unavailable { message: error.to_string(), status: None, retry_after: None }
+                Self::unavailable(error.to_string())
             }
             other => Self::Invalid(other.to_string()),
         }

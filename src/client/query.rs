@@ -32,6 +32,14 @@ impl Query {
         Self { client, text, parameters: BTreeMap::new() }
     }
 
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub(crate) fn with_client(self, client: Client) -> Self {
+        Self { client, ..self }
+    }
+
     /// Gives `$name` in the condition of the query a value. Any text stays a text: it cannot become part of the statement.
     pub fn bind(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.parameters.insert(name.into(), value.into());

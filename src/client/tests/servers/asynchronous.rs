@@ -1,12 +1,18 @@
 //! The client for tasks, without a runtime.
 
+use std::io::{BufReader, ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+use std::thread;
 use std::time::Duration;
 
-use futures_lite::future::{block_on, zip};
+use futures_lite::future::{block_on, poll_once, zip};
 use tidemark_client::asynchronous::Writer;
 use tidemark_client::{Batching, Client, Error, Point};
 
-use crate::mock::{Mock, answer};
+use crate::mock::{Listener, Mock, answer, read};
 
 fn point(number: i64) -> Point {
     Point::new("m").field("v", number).time_ns(number)
@@ -61,4 +67,155 @@ fn tasks_that_share_a_writer_wait_for_room() {
     let mut bodies: Vec<String> = mock.asked().into_iter().map(|asked| asked.body).collect();
     bodies.sort();
     assert_eq!(bodies.concat(), "m v=0i 0\nm v=1i 1\nm v=2i 2\nm v=3i 3\nm v=4i 4\nm v=9i 9\n");
+}
+
+/// Polls a future once, which starts its request.
+fn start<'f, T>(future: impl Future<Output = T> + 'f) -> Pin<Box<dyn Future<Output = T> + 'f>> {
+    let mut future = Box::pin(future);
+    assert!(block_on(poll_once(&mut future)).is_none());
+    future
+}
+
+fn assert_closed(mut stream: TcpStream) {
+    match stream.read(&mut [0]).map_err(|error| error.kind()) {
+        Ok(0) | Err(ErrorKind::ConnectionReset) => {}
+        other => panic!("the connection is still open: {other:?}"),
+    }
+}
+
+/// The head of a response whose body ends when the connection closes.
+const STREAMING: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n";
+
+/// One chunk of a query result, with the row `(time, 1)`.
+fn chunk(time: i64, partial: bool) -> String {
+    let series = format!(r#"{{"columns":["time","v"],"values":[[{time},1]]}}"#);
+    format!(r#"{{"results":[{{"series":[{series}],"partial":{partial}}}]}}"#)
+}
+
+#[test]
+fn dropping_a_future_closes_its_connection() {
+    let listener = Listener::new();
+    let client = Client::new(&listener.url).timeout(Duration::from_secs(600)).asynchronous();
+    let other = start(client.ping());
+    let (mut other_stream, _) = listener.request();
+    let check = |future: Pin<Box<dyn Future<Output = Result<(), Error>> + '_>>| {
+        let (stream, _) = listener.request();
+        drop(future);
+        assert_closed(stream);
+    };
+    // More requests than the client has threads: each must free its own.
+    for _ in 0..10 {
+        check(start(client.query("SELECT v FROM m").run()));
+        check(start(async { client.query("SELECT v FROM m").rows::<(i64, i64)>().await.map(drop) }));
+        check(start(client.write([point(1)])));
+        check(start(async { client.ping().await.map(drop) }));
+    }
+    other_stream.write_all(answer(204, "", "").as_bytes()).unwrap();
+    assert_eq!(block_on(other), Ok(String::new()), "other requests are not affected");
+}
+
+#[test]
+fn dropping_rows_closes_the_connection_but_dropping_next_loses_no_row() {
+    let listener = Listener::new();
+    let client = Client::new(&listener.url).asynchronous();
+    let rows = start(client.query("SELECT v FROM m").rows::<(i64, i64)>());
+    let (mut stream, _) = listener.request();
+    stream.write_all(STREAMING.as_bytes()).unwrap();
+    let mut rows = block_on(rows).unwrap();
+    drop(start(rows.next()));
+    stream.write_all(chunk(1, true).as_bytes()).unwrap();
+    assert_eq!(run(rows.next()), Some(Ok((1, 1))));
+    drop(start(rows.next()));
+    drop(rows);
+    assert_closed(stream);
+}
+
+#[test]
+fn unread_rows_do_not_block_other_requests() {
+    let listener = Listener::new();
+    let client = Client::new(&listener.url).asynchronous();
+    let open = |_| {
+        let rows = start(client.query("SELECT v FROM m").rows::<(i64, i64)>());
+        let (mut stream, _) = listener.request();
+        stream.write_all((STREAMING.to_owned() + &chunk(1, true)).as_bytes()).unwrap();
+        let mut rows = block_on(rows).unwrap();
+        assert_eq!(block_on(rows.next()), Some(Ok((1, 1))));
+        (rows, stream)
+    };
+    // More results than the client has threads.
+    for (mut rows, mut stream) in (0..40).map(open).collect::<Vec<_>>() {
+        stream.write_all(chunk(2, false).as_bytes()).unwrap();
+        drop(stream);
+        assert_eq!(block_on(rows.next()), Some(Ok((2, 1))));
+        assert_eq!(block_on(rows.next()), None);
+    }
+}
+
+#[test]
+fn consecutive_requests_share_a_connection() {
+    let listener = Listener::new();
+    let client = Client::new(&listener.url).retry_for(Duration::ZERO).asynchronous();
+    let serving = thread::spawn(move || {
+        let mut stream = listener.accept();
+        drop(listener);
+        for body in ["", &chunk(1, false), &chunk(1, false), ""] {
+            read(&mut BufReader::new(&stream));
+            let response = answer(200, "", body).replace("Connection: close\r\n", "");
+            stream.write_all(response.as_bytes()).unwrap();
+        }
+    });
+    run(async {
+        client.write([point(1)]).await.unwrap();
+        client.query("SELECT v FROM m").run().await.unwrap();
+        let mut rows = client.query("SELECT v FROM m").rows::<(i64, i64)>().await.unwrap();
+        while rows.next().await.is_some() {}
+        drop(rows);
+        client.ping().await.unwrap();
+    });
+    serving.join().unwrap();
+}
+
+#[test]
+fn a_write_is_retried_after_a_temporary_error() {
+    let mock = Mock::new(vec![answer(503, "", ""), answer(204, "", "")]);
+    run(Client::new(&mock.url).asynchronous().write([point(1)])).unwrap();
+    assert_eq!(mock.asked()[1].body, "m v=1i 1\n");
+}
+
+#[test]
+fn a_writer_forgets_the_wakers_of_dropped_futures() {
+    struct Task;
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {
+            panic!("a dropped future was woken");
+        }
+    }
+    let listener = Listener::new();
+    let client = Client::new(&listener.url).timeout(Duration::from_secs(600)).asynchronous();
+    let writer = Writer::new(client, Batching { points: 1, interval: Duration::MAX, buffer_bytes: 10 });
+    run(writer.write(&point(1))).unwrap();
+    let (mut stream, _) = listener.request();
+    let task = Arc::new(Task);
+    {
+        let waker = Waker::from(Arc::clone(&task));
+        let mut context = Context::from_waker(&waker);
+        assert!(Box::pin(writer.write(&point(2))).as_mut().poll(&mut context).is_pending());
+        assert!(Box::pin(writer.flush()).as_mut().poll(&mut context).is_pending());
+    }
+    assert_eq!(Arc::strong_count(&task), 1);
+    stream.write_all(answer(204, "", "").as_bytes()).unwrap();
+    run(writer.close()).unwrap();
+}
+
+#[test]
+fn a_request_that_queues_for_too_long_fails_unsent() {
+    let listener = Listener::new();
+    let client = Client::new(&listener.url);
+    let patient = client.clone().timeout(Duration::from_secs(600)).asynchronous();
+    let running: Vec<_> = (0..32).map(|_| (start(patient.ping()), listener.request())).collect();
+    let impatient = client.timeout(Duration::from_nanos(1)).asynchronous();
+    let queued = start(impatient.query("DROP DATABASE d").run());
+    drop(running);
+    let error = block_on(queued).unwrap_err();
+    assert!(error.is_temporary() && error.to_string().contains("other requests"), "{error:?}");
 }
