@@ -35,6 +35,10 @@ pub const BODY_SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Without taking a single byte of an answer.
 pub const WRITE_SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// How long a cancellable request runs before a client that has stopped sending is probed. A quicker response
+/// leaves in one piece, for simple clients that read only once.
+pub const PROBE_AFTER: Duration = Duration::from_millis(200);
+
 /// A kept-alive connection without a request. Agents write every 10 s to a few minutes.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 

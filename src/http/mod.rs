@@ -291,6 +291,10 @@ impl Http {
         head: &Head,
         body: RequestBody,
     ) -> Result<Response<Answer>, ApiError> {
+        // A GET only reads, except on `/query`, which decides by its statements.
+        if head.parts.method == Method::GET && route != Route::Query {
+            body.cancellation().allow();
+        }
         match route {
             Route::Options => Ok(reply::whole(200, reply::TEXT, "")),
             Route::Query => self.query(head, body).await,

@@ -132,7 +132,9 @@ impl Http {
             false => None,
             true => self.authenticate(head).await?,
         };
+        let cancellation = body.cancellation();
         let (bytes, room) = self.snappy_body(head, body).await?;
+        cancellation.allow();
         let request = ReadRequest::decode(bytes).map_err(bad_message)?;
         drop(room);
         let [query] = request.queries.as_slice() else {

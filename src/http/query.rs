@@ -1,8 +1,9 @@
 //! `/query`: statements in, results out while they are made.
 //!
 //! parameters → who asks → parsed → rights → executed in the query queue → encoded → chunks. An answer that is done before
-//! it fills a buffer is sent whole. A client that goes ends the query: the connection drops the answer, which drops
-//! what keeps the query going.
+//! it fills a buffer is sent whole. Statements up to the last one that changes something run even if the client
+//! hangs up. After that a hang-up ends the query: the connection drops the response, which drops what keeps the
+//! query going.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use futures_lite::{Stream, StreamExt};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
-use tidemark_net::http1::{Answer, RequestBody};
+use tidemark_net::http1::{Answer, Cancellation, RequestBody};
 
 use super::encode::{Encoder, Epoch, Options};
 use super::{Head, Http, Parameters, reply};
@@ -23,7 +24,7 @@ use crate::influxql::{Parameter, Query, Statement, parse_query};
 use crate::query::error::{QueryError, Result as QueryResult};
 use crate::query::result::{ResultSink, Series, Unseen};
 use crate::runtime::{Priority, Runtime};
-use crate::statement::executor::{Asked, Executor};
+use crate::statement::executor::{Asked, Executor, is_change};
 use crate::statement::privilege;
 
 /// Rows of a chunk unless the client says otherwise.
@@ -71,6 +72,7 @@ impl Http {
         head: &Head,
         body: RequestBody,
     ) -> Result<Response<Answer>, ApiError> {
+        let cancellation = body.cancellation();
         let mut parameters = Cow::Borrowed(&head.parameters);
         if head.parts.method == Method::POST
             && let Some(form) = self.form(head, body).await?
@@ -113,7 +115,7 @@ impl Http {
             return Ok(reply::no_content());
         }
         let options = self.options(head, &parameters);
-        self.stream(query.statements, is_long, asked, options).await
+        self.stream(query.statements, is_long, asked, options, cancellation).await
     }
 
     /// A long text is read by the helper thread: it would hold this core's writes up for milliseconds.
@@ -148,6 +150,7 @@ impl Http {
         is_long: bool,
         asked: Asked,
         options: Options,
+        cancellation: Cancellation,
     ) -> Result<Response<Answer>, ApiError> {
         let (pieces, receiver) = flume::bounded(PIECES_AHEAD);
         let (keep_going, gone) = flume::bounded::<()>(1);
@@ -159,7 +162,7 @@ impl Http {
                 is_chunked: options.chunk_size.is_some(),
                 http: Rc::clone(&http),
             };
-            let run = run_statements(&executor, &statements, &asked, sink);
+            let run = run_statements(&executor, &statements, &asked, sink, cancellation);
             let gone = async {
                 let _ = gone.recv_async().await;
             };
@@ -282,9 +285,19 @@ fn bound_value(value: serde_json::Value) -> Result<Parameter, String> {
     })
 }
 
-async fn run_statements(executor: &Executor, statements: &[Statement], asked: &Asked, mut sink: EncodeSink) {
+async fn run_statements(
+    executor: &Executor,
+    statements: &[Statement],
+    asked: &Asked,
+    mut sink: EncodeSink,
+    cancellation: Cancellation,
+) {
     let mut is_failed = false;
+    let changes_end = statements.iter().rposition(is_change).map_or(0, |last| last + 1);
     for (id, statement) in statements.iter().enumerate() {
+        if id == changes_end {
+            cancellation.allow();
+        }
         if id == SHORT_STATEMENTS_MAX {
             sink.http.cores.runtime().count_as_long().await;
         }

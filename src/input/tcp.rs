@@ -158,7 +158,11 @@ impl<B: Backend> TcpInput<B> {
                             }
                             incoming.bytes.extend_from_slice(&chunk[..count]);
                         }
-                        Some(Err(error)) => return Err(error),
+                        Some(Err(error)) => {
+                            // The complete lines count. An unfinished one may have been cut anywhere.
+                            self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
+                            return Err(error);
+                        }
                     }
                 }
                 Next::Write => {

@@ -11,6 +11,7 @@ use futures_lite::future::or;
 use tidemark_engine::disk::uring::UringDisk;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::scan::request::ShardRef;
+use tidemark_net::socket::draining::Draining;
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::uring::{Accepted, SocketConnector, SocketListener};
 use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
@@ -550,13 +551,15 @@ fn serve(http: &Rc<Http>, accepted: Accepted, shown: &Shown) {
     });
 }
 
-/// Makes the stream of an accepted connection, under TLS if the listener has it.
+/// Makes the stream of an accepted connection, under TLS if the listener has it. Everything that the
+/// peer sent stays readable after it has closed its socket.
 pub async fn open(
     accepted: Accepted,
     tls: Option<Arc<rustls::ServerConfig>>,
     runtime: &Runtime,
 ) -> std::io::Result<BoxStream> {
-    match (accepted.open()?, tls) {
+    let stream: BoxStream = Box::new(Draining::new(accepted.open()?));
+    match (stream, tls) {
         // A socket of this machine needs no TLS.
         (stream, Some(config)) if stream.peer() != Peer::Unix => {
             let shaken = runtime.timeout(HANDSHAKE_MAX, Tls::accept(stream, config)).await;

@@ -8,6 +8,7 @@ mod cluster;
 mod console;
 mod continuous_query;
 mod full;
+mod hangup;
 mod hostile;
 mod incomplete_backup;
 mod inputs;

@@ -114,8 +114,10 @@ impl Body for Answer {
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let is_cancelled = self.active.as_ref().is_some_and(Active::is_cancelled);
         let chunk = match &mut self.kind {
             Kind::Whole(bytes) => bytes.take().map(Ok),
+            Kind::Chunks(_) if is_cancelled => None,
             Kind::Chunks(chunks) => ready!(chunks.as_mut().poll_next(cx)),
         };
         Poll::Ready(chunk.map(|chunk| chunk.map(Frame::data)))

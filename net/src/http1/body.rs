@@ -15,7 +15,7 @@ use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
 use hyper::body::{Body as _, Incoming};
 
-use super::Connection;
+use super::{Cancellation, Connection};
 use crate::error::{Error, Result};
 use crate::limits::{BODY_REST_BYTES_MAX, BODY_STEP_BYTES, INFLATE_STEP_BYTES};
 use crate::pool::Reservation;
@@ -120,6 +120,11 @@ impl Body {
 impl RequestBody {
     pub(super) fn new(incoming: Incoming, connection: Rc<Connection>) -> Self {
         Self { incoming: Some(incoming), connection }
+    }
+
+    /// Returns the handle that makes this request cancellable.
+    pub fn cancellation(&self) -> Cancellation {
+        Cancellation::new(&self.connection)
     }
 
     /// Whether there is nothing to read.

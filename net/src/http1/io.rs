@@ -3,6 +3,7 @@
 //! hyper lends memory that may be uninitialised. What a socket has is read into it as it is; before a stream sees memory
 //! otherwise, it is zeroed, so that nothing here depends on a stream's good manners, and therefore little is lent.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
@@ -12,6 +13,7 @@ use std::task::{Context, Poll, ready};
 
 use super::Connection;
 use super::address::RequestLine;
+use super::hangup::{PROBE, Step};
 use crate::socket::Stream;
 
 /// Memory zeroed and lent to a stream that must be waited for, or that cannot read otherwise.
@@ -26,6 +28,10 @@ pub(super) struct HyperIo<S> {
     request_line: RequestLine,
     /// Read, and to be given before anything else.
     held: VecDeque<u8>,
+    /// A byte that was read while watching for a hang-up. It follows `held`.
+    peeked: Option<u8>,
+    /// The first byte of the next response has been sent already.
+    has_probed: bool,
 }
 
 impl<S: Stream> HyperIo<S> {
@@ -36,11 +42,87 @@ impl<S: Stream> HyperIo<S> {
     /// Of a connection this side has opened.
     pub(super) fn outgoing(stream: S) -> Self {
         let (request_line, held) = Default::default();
-        Self { stream, is_waiting: false, connection: None, request_line, held }
+        Self {
+            stream,
+            is_waiting: false,
+            connection: None,
+            request_line,
+            held,
+            peeked: None,
+            has_probed: false,
+        }
     }
 
     pub(super) fn into_stream(self) -> S {
         self.stream
+    }
+
+    /// Finds out whether the client of a cancellable request is gone, and wakes the task if so. Call it after
+    /// polling hyper, which then has no output buffered unless the socket is full.
+    pub(super) fn watch(&mut self, connection: &Connection, cx: &mut Context<'_>) {
+        let hangup = &connection.hangup;
+        loop {
+            match hangup.next_step(|| connection.now_ms()) {
+                Step::Wait => return,
+                Step::Read => match self.peek(cx) {
+                    Poll::Pending => return hangup.input_is_open(),
+                    Poll::Ready(true) => hangup.input_continues(),
+                    Poll::Ready(false) => hangup.input_ended(),
+                },
+                Step::Check { may_probe } => {
+                    if may_probe && !connection.is_write_blocked.get() {
+                        self.probe(cx);
+                    }
+                    if self.stream.is_broken() {
+                        hangup.set_gone();
+                    }
+                }
+            }
+            if hangup.is_gone() {
+                cx.waker().wake_by_ref();
+            }
+        }
+    }
+
+    /// Returns whether more input follows. An error counts as its end: TLS reports a half-close without a
+    /// `close_notify` that way.
+    fn peek(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        if self.peeked.is_none() {
+            let mut byte = [0];
+            self.is_waiting = true;
+            let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut byte));
+            self.is_waiting = false;
+            if !matches!(read, Ok(1)) {
+                return Poll::Ready(false);
+            }
+            self.peeked = Some(byte[0]);
+            // hyper may be waiting for this byte.
+            cx.waker().wake_by_ref();
+        }
+        Poll::Ready(true)
+    }
+
+    fn probe(&mut self, cx: &mut Context<'_>) {
+        if !self.has_probed {
+            self.has_probed = matches!(Pin::new(&mut self.stream).poll_write(cx, PROBE), Poll::Ready(Ok(1)));
+            // hyper's next flush completes this one, and reports its error.
+            let _ = Pin::new(&mut self.stream).poll_flush(cx);
+        }
+    }
+
+    /// Returns how many of the next `length` bytes of output count as written without being sent, if any.
+    fn unsent(&mut self, length: impl FnOnce() -> usize) -> Option<usize> {
+        if self.is_gone() {
+            return Some(length());
+        }
+        (self.has_probed && length() > 0).then(|| {
+            self.has_probed = false;
+            PROBE.len()
+        })
+    }
+
+    fn is_gone(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| connection.hangup.is_gone())
     }
 
     /// Notes what was read; what hyper is to read instead, if that is something else.
@@ -75,7 +157,14 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
             unsafe { cursor.advance(count) };
             return Poll::Ready(Ok(()));
         }
-        let there = if self.is_waiting { None } else { self.stream.read_now(memory) };
+        let there = match self.peeked.take_if(|_| !memory.is_empty()) {
+            Some(byte) => {
+                memory[0].write(byte);
+                Some(Ok(1))
+            }
+            None if self.is_waiting => None,
+            None => self.stream.read_now(memory),
+        };
         let (mut count, most) = match there {
             Some(count) => (count?, memory.len()),
             None => {
@@ -120,7 +209,10 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(cx, buffer);
+        let written = match self.unsent(|| buffer.len()) {
+            Some(count) => Poll::Ready(Ok(count)),
+            None => Pin::new(&mut self.stream).poll_write(cx, buffer),
+        };
         self.noted(written)
     }
 
@@ -129,15 +221,59 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, buffers);
+        let written = match self.unsent(|| buffers.iter().map(|buffer| buffer.len()).sum()) {
+            Some(count) => Poll::Ready(Ok(count)),
+            None => Pin::new(&mut self.stream).poll_write_vectored(cx, buffers),
+        };
         self.noted(written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        if self.is_gone() {
+            return Poll::Ready(Ok(()));
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        if self.is_gone() {
+            return Poll::Ready(Ok(()));
+        }
         Pin::new(&mut self.stream).poll_close(cx)
+    }
+}
+
+/// hyper's access to a stream that the connection also uses between two polls of hyper.
+pub(super) struct Shared<'a, S>(pub &'a RefCell<HyperIo<S>>);
+
+impl<S: Stream> hyper::rt::Read for Shared<'_, S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        cursor: hyper::rt::ReadBufCursor<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut *self.0.borrow_mut()).poll_read(cx, cursor)
+    }
+}
+
+impl<S: Stream> hyper::rt::Write for Shared<'_, S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut *self.0.borrow_mut()).poll_write(cx, buffer)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffers: &[IoSlice<'_>],
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut *self.0.borrow_mut()).poll_write_vectored(cx, buffers)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut *self.0.borrow_mut()).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut *self.0.borrow_mut()).poll_shutdown(cx)
     }
 }

@@ -7,6 +7,7 @@
 //!    costs a timer; and their orderly end.
 //! 2. [`RequestBody`]: a body collected once into one buffer whose bytes are reserved before they are read.
 //! 3. [`Answer`]: nothing, a whole body, or chunks made while they are sent; gzip on top.
+//! 4. [`Cancellation`]: a request outlives its client, unless the handler allows otherwise.
 //!
 //! A request may be refused before its body was read. A short rest is read and dropped, so that the next request is met; else
 //! the answer says that the connection closes, and the connection stays until the peer can have read it.
@@ -15,6 +16,7 @@ mod address;
 mod answer;
 mod body;
 pub mod client;
+mod hangup;
 mod io;
 
 use std::cell::{Cell, RefCell};
@@ -34,6 +36,7 @@ use hyper::service::service_fn;
 
 pub use answer::{Answer, ChunkSender, answer_length};
 pub use body::{Body, Encoding, Pieces, RequestBody, content_length, lacks_length};
+pub use hangup::Cancellation;
 
 use crate::error::{Error, Result};
 use crate::limits;
@@ -74,6 +77,7 @@ struct Connection {
     is_write_blocked: Cell<bool>,
     last_read_ms: Cell<u64>,
     last_write_ms: Cell<u64>,
+    hangup: hangup::Hangup,
     verdict: Cell<Verdict>,
     waker: RefCell<Option<Waker>>,
 }
@@ -115,6 +119,9 @@ impl Connections {
                 connection.judge(Verdict::Expired(phase));
             }
             connection.stop_skipping(now_ms);
+            if connection.hangup.tick() {
+                connection.wake();
+            }
             quiet += usize::from(connection.is_quiet(now_ms));
         }
         quiet
@@ -128,7 +135,9 @@ impl Connections {
         }
     }
 
-    /// Serves one connection until it ends. The handler gets each request with its body unread.
+    /// Serves one connection until it ends. The handler gets each request with its body unread. A write
+    /// error ends the connection, so pass a [`Draining`](crate::socket::draining::Draining) stream to serve all
+    /// requests of a client that does not wait for responses.
     pub async fn serve<S, H, F>(&self, stream: S, handler: H) -> Result<()>
     where
         S: Stream,
@@ -138,6 +147,7 @@ impl Connections {
         let entry = Entry::new(&self.0);
         let connection = &entry.connection;
         let peer = stream.peer();
+        let io = RefCell::new(io::HyperIo::new(stream, Rc::clone(connection)));
         let service = service_fn(|request: Request<Incoming>| {
             let active = Active::new(connection);
             let waits = request.headers().contains_key(EXPECT);
@@ -145,10 +155,16 @@ impl Connections {
             // It has kilobytes, and hyper moves what it is given several times.
             let answer = Box::pin(handler(peer, request));
             async move {
-                let mut answer = answer.await;
+                // Nobody receives the response to a cancelled request. It only lets hyper go on to the next one.
+                let cancelled = poll_fn(|_| match active.is_cancelled() {
+                    true => Poll::Ready(Response::new(Answer::empty())),
+                    false => Poll::Pending,
+                });
+                let mut answer = futures_lite::future::or(answer, cancelled).await;
                 if !connection.skip_rest(waits).await {
                     answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
+                connection.hangup.response_started();
                 Ok::<_, Infallible>(answer.map(|answer| answer.holding(active)))
             }
         });
@@ -156,10 +172,11 @@ impl Connections {
             .max_buf_size(limits::READ_BUFFER_BYTES_MAX)
             .max_headers(limits::HEADERS_MAX)
             .header_read_timeout(None)
+            .half_close(true)
             .title_case_headers(true)
             // Not `pipeline_flush`: while unread bytes are left it holds answers back, also the last one, which tells what
             // was wrong with them.
-            .serve_connection(io::HyperIo::new(stream, Rc::clone(connection)), service);
+            .serve_connection(io::Shared(&io), service);
         let mut is_told = false;
         let ended = poll_fn(|cx| {
             connection.remember(cx.waker());
@@ -171,12 +188,17 @@ impl Connections {
                 }
                 _ => {}
             }
-            Pin::new(&mut served).poll(cx).map_err(Error::from)
+            let polled = Pin::new(&mut served).poll(cx).map_err(Error::from);
+            if polled.is_pending() {
+                io.borrow_mut().watch(connection, cx);
+            }
+            polled
         })
         .await;
+        drop(served);
         // What is no HTTP was refused as well.
         if connection.lingering_since_ms.get().is_some() || matches!(ended, Err(Error::Protocol(_))) {
-            connection.linger(served.into_parts().io.into_stream()).await;
+            connection.linger(io.into_inner().into_stream()).await;
         }
         ended
     }
@@ -211,6 +233,7 @@ impl Entry {
             is_write_blocked: Cell::new(false),
             last_read_ms: Cell::new(now_ms),
             last_write_ms: Cell::new(now_ms),
+            hangup: hangup::Hangup::default(),
             verdict: Cell::new(if table.is_stopping.get() { Verdict::Finish } else { Verdict::Serve }),
             waker: RefCell::default(),
         });
@@ -237,12 +260,17 @@ impl Active {
         connection.has_asked_for_body.set(false);
         Self(Rc::clone(connection))
     }
+
+    fn is_cancelled(&self) -> bool {
+        self.0.hangup.cancels()
+    }
 }
 
 impl Drop for Active {
     fn drop(&mut self) {
         self.0.requests_active.set(self.0.requests_active.get() - 1);
         self.0.last_read_ms.set(self.0.now_ms());
+        self.0.hangup.request_ended();
     }
 }
 

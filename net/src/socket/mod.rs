@@ -12,6 +12,7 @@ use std::pin::Pin;
 
 use futures_lite::{AsyncRead, AsyncWrite};
 
+pub mod draining;
 pub mod peeked;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -31,6 +32,12 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
 
     /// From now on little waits in the kernel to be sent, so that what becomes urgent soon has its turn.
     fn keep_little_unsent(&self) {}
+
+    /// Returns whether output is known to reach nobody, without sending any. A closed TCP peer is noticed only
+    /// after it has been sent something.
+    fn is_broken(&self) -> bool {
+        false
+    }
 }
 
 /// Any stream: one indirect call beside a system call is nothing.
@@ -47,6 +54,10 @@ impl Stream for BoxStream {
 
     fn keep_little_unsent(&self) {
         (**self).keep_little_unsent();
+    }
+
+    fn is_broken(&self) -> bool {
+        (**self).is_broken()
     }
 }
 

@@ -38,6 +38,10 @@ impl Stream for Peeked {
     fn peer(&self) -> Peer {
         self.stream.peer()
     }
+
+    fn is_broken(&self) -> bool {
+        self.stream.is_broken()
+    }
 }
 
 impl AsyncRead for Peeked {

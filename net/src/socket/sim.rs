@@ -138,6 +138,11 @@ impl Stream for Pipe {
     fn peer(&self) -> Peer {
         self.peer
     }
+
+    fn is_broken(&self) -> bool {
+        let to = &self.wire.borrow().directions[self.side];
+        to.is_cut || to.is_closed
+    }
 }
 
 impl AsyncRead for Pipe {

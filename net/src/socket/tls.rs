@@ -61,6 +61,10 @@ impl Stream for Tls {
     fn peer(&self) -> Peer {
         self.peer
     }
+
+    fn is_broken(&self) -> bool {
+        self.stream.get_ref().0.is_broken()
+    }
 }
 
 impl AsyncRead for Tls {

@@ -5,7 +5,7 @@
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::path::Path;
 use std::pin::Pin;
@@ -162,8 +162,9 @@ impl Accepted {
             let raw = unsafe { std::os::fd::BorrowedFd::borrow_raw(stream.as_raw_fd()) };
             let socket = socket2::SockRef::from(&raw);
             socket.set_tcp_nodelay(true)?;
-            let address = socket.peer_addr()?.as_socket();
-            Peer::Tcp(address.ok_or_else(|| io::Error::other("a peer without an address"))?)
+            // A connection that was reset has no peer address any more, but its data can still be read.
+            let address = socket.peer_addr().ok().and_then(|address| address.as_socket());
+            Peer::Tcp(address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into()))
         };
         Ok(Box::new(SocketStream { stream, peer }))
     }
@@ -222,6 +223,15 @@ impl Stream for SocketStream {
         let raw = unsafe { std::os::fd::BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
         // Without it, what is urgent is later.
         let _ = socket2::SockRef::from(&raw).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    }
+
+    fn is_broken(&self) -> bool {
+        // SAFETY: the descriptor stays open as long as `stream`, which outlives this borrow.
+        let raw = unsafe { std::os::fd::BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
+        let sent = socket2::SockRef::from(&raw).send_with_flags(&[], libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL);
+        sent.is_err_and(|error| {
+            !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
+        })
     }
 }
 

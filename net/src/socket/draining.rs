@@ -1,0 +1,92 @@
+//! A stream that stays readable after its peer has stopped reading.
+//!
+//! A sender may close its socket without waiting for responses. The first response then resets the connection and
+//! the next one fails, while complete requests still wait in the receive buffer. A protocol that ended at that
+//! error would lose them.
+
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_lite::{AsyncRead, AsyncWrite};
+
+use super::{Peer, Stream};
+
+/// Discards all output from the first write error on. [`Stream::is_broken`] reports that this has happened.
+pub struct Draining<S> {
+    stream: S,
+    has_failed: bool,
+}
+
+impl<S: Stream> Draining<S> {
+    pub fn new(stream: S) -> Self {
+        Self { stream, has_failed: false }
+    }
+
+    /// Runs an output operation. Returns `discarded` if it fails, or if an earlier one did.
+    fn output<T>(
+        &mut self,
+        operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
+        discarded: impl FnOnce() -> T,
+    ) -> Poll<io::Result<T>> {
+        if !self.has_failed {
+            match ready!(operation(Pin::new(&mut self.stream))) {
+                Ok(done) => return Poll::Ready(Ok(done)),
+                Err(_) => self.has_failed = true,
+            }
+        }
+        Poll::Ready(Ok(discarded()))
+    }
+}
+
+impl<S: Stream> Stream for Draining<S> {
+    fn peer(&self) -> Peer {
+        self.stream.peer()
+    }
+
+    fn read_now(&mut self, memory: &mut [MaybeUninit<u8>]) -> Option<io::Result<usize>> {
+        self.stream.read_now(memory)
+    }
+
+    fn keep_little_unsent(&self) {
+        self.stream.keep_little_unsent();
+    }
+
+    fn is_broken(&self) -> bool {
+        self.has_failed || self.stream.is_broken()
+    }
+}
+
+impl<S: Stream> AsyncRead for Draining<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl<S: Stream> AsyncWrite for Draining<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
+        self.output(|stream| stream.poll_write(cx, buffer), || buffer.len())
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffers: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let length = || buffers.iter().map(|buffer| buffer.len()).sum();
+        self.output(|stream| stream.poll_write_vectored(cx, buffers), length)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.output(|stream| stream.poll_flush(cx), || ())
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.output(|stream| stream.poll_close(cx), || ())
+    }
+}

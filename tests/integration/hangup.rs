@@ -1,0 +1,227 @@
+//! A complete write is stored even if its sender does not wait for the response.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use socket2::SockRef;
+
+use crate::support::receiver::LOCALHOST;
+use crate::support::{Client, Node, TRUE_WITHIN, encode, free_port, wait_until};
+
+/// Runs for minutes over the points of [`node_with_points`].
+const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM slow \
+                       WHERE time >= 0s AND time < 20000s GROUP BY time(100ms) FILL(previous)";
+
+/// How a sender ends its connection.
+#[derive(Debug, Clone, Copy)]
+enum End {
+    HalfClose,
+    Close,
+    Reset,
+}
+
+const ENDS: [End; 3] = [End::HalfClose, End::Close, End::Reset];
+
+fn node_with_points(configuration: &str) -> Node {
+    let node = Node::start(&format!("{configuration}\n[engine]\ncores = 1\n"));
+    node.client().query("", "CREATE DATABASE db");
+    assert_eq!(node.client().write("db=db", "slow v=1 1\nslow v=2 10000000000000\n").status, 204);
+    node
+}
+
+fn post(path: &str, headers: &str, body: &str) -> String {
+    format!("POST {path} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len())
+}
+
+fn query(statements: &str) -> String {
+    post(&format!("/query?db=db&q={}", encode(statements)), "", "")
+}
+
+/// Sends `text` and ends the connection while the server is paused, so that it finds both at once. Returns the
+/// socket of a half-closed connection.
+fn send(node: &Node, address: &str, text: &str, end: End) -> Option<TcpStream> {
+    node.signal(libc::SIGSTOP);
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(TRUE_WITHIN)).unwrap();
+    stream.write_all(text.as_bytes()).unwrap();
+    match end {
+        End::HalfClose => stream.shutdown(Shutdown::Write).unwrap(),
+        End::Close => {}
+        End::Reset => SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap(),
+    }
+    let kept = matches!(end, End::HalfClose).then_some(stream);
+    node.signal(libc::SIGCONT);
+    kept
+}
+
+fn response(mut stream: impl Read) -> String {
+    let mut text = String::new();
+    stream.read_to_string(&mut text).unwrap();
+    text
+}
+
+fn wait_for_points(client: &Client, measurement: &str, count: usize) {
+    client.query_until("db", &format!("SELECT count(*) FROM {measurement}"), &format!("[[0,{count}]]"));
+}
+
+/// Returns the id of the running [`ENDLESS`] query.
+fn endless_query(client: &Client) -> Option<u64> {
+    let json: serde_json::Value = serde_json::from_str(&client.query("", "SHOW QUERIES")).unwrap();
+    let rows = json["results"][0]["series"][0]["values"].as_array()?;
+    rows.iter().find(|row| row[1].as_str().is_some_and(|text| text.contains("holt")))?[0].as_u64()
+}
+
+#[test]
+fn http_writes_survive_a_hangup() {
+    let port = free_port();
+    let node = node_with_points(&format!(
+        "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\""
+    ));
+    let (client, opentsdb) = (node.client(), format!("127.0.0.1:{port}"));
+    for end in ENDS {
+        let line = |time: usize| format!("{end:?} value=1 {time}\n");
+        let chunk = format!("{:x}\r\n{}\r\n0\r\n\r\n", line(4).len(), line(4));
+        let put = format!(r#"{{"metric":"{end:?}","timestamp":5,"value":1}}"#);
+        let mut points = 0;
+        for (address, text) in [
+            (&client.address, post("/write?db=db", "", &line(1))),
+            (&client.address, post("/api/v2/write?bucket=db", "", &line(2))),
+            (&client.address, post("/write?db=db", "Expect: 100-continue\r\n", &line(3))),
+            (
+                &client.address,
+                format!("POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n{chunk}"),
+            ),
+            (&opentsdb, post("/api/put", "", &put)),
+            (&client.address, (10..15).map(|time| post("/write?db=db", "", &line(time))).collect()),
+        ] {
+            let requests = text.matches("POST ").count();
+            if let Some(stream) = send(&node, address, &text, end) {
+                assert_eq!(response(stream).matches("HTTP/1.1 204 ").count(), requests, "{text}");
+            }
+            points += requests;
+            wait_for_points(&client, &format!("{end:?}"), points);
+        }
+    }
+}
+
+#[test]
+fn a_truncated_body_stores_nothing() {
+    let node = node_with_points("");
+    let client = node.client();
+    let text = post("/write?db=db", "", "cut v=1 1\ncut v=2 22");
+    let stream = send(&node, &client.address, &text[..text.len() - 1], End::HalfClose).unwrap();
+    assert!(response(stream).starts_with("HTTP/1.1 400 "));
+    assert!(!client.query("db", "SHOW MEASUREMENTS").contains("cut"));
+}
+
+#[test]
+fn changes_survive_a_hangup_and_the_query_after_them_is_cancelled() {
+    let node = node_with_points("");
+    let client = node.client();
+    for end in [End::Close, End::Reset] {
+        let statements = format!("CREATE DATABASE {end:?}; SELECT v INTO {end:?} FROM slow; {ENDLESS}");
+        // The write runs only after the endless query has ended.
+        let text = query(&statements) + &post("/write?db=db", "", &format!("{end:?} v=3 3"));
+        send(&node, &client.address, &text, end);
+        wait_for_points(&client, &format!("{end:?}"), 3);
+        assert!(client.query("", "SHOW DATABASES").contains(&format!("{end:?}")));
+        wait_until("the query is cancelled", || endless_query(&client).is_none());
+    }
+}
+
+#[test]
+fn a_half_closed_client_gets_the_response_to_a_slow_query() {
+    let node = node_with_points("");
+    let client = node.client();
+    let stream = send(&node, &client.address, &query(ENDLESS), End::HalfClose).unwrap();
+    assert_eq!(stream.peek(&mut [0]).unwrap(), 1, "the probe arrives while the query runs");
+    client.query("", &format!("KILL QUERY {}", endless_query(&client).unwrap()));
+    let text = response(stream);
+    assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.contains("query interrupted"), "{text}");
+}
+
+#[test]
+fn a_client_that_leaves_between_two_chunks_cancels_its_query() {
+    let node = node_with_points("");
+    let client = node.client();
+    let mut stream = TcpStream::connect(&client.address).unwrap();
+    let path = format!("/query?db=db&chunked=true&q={}", encode(&format!("SHOW DATABASES; {ENDLESS}")));
+    stream.write_all(post(&path, "", "").as_bytes()).unwrap();
+    wait_until("the query runs", || endless_query(&client).is_some());
+    assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
+    drop(stream);
+    wait_until("the query is cancelled", || endless_query(&client).is_none());
+}
+
+#[test]
+fn lines_survive_a_hangup_on_every_stream_listener() {
+    let ports = [free_port(), free_port(), free_port()];
+    let sections = ["tcp", "opentsdb", "graphite"].iter().zip(ports).map(|(name, port)| {
+        format!(
+            "[[{name}]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\"\n\
+             batch-timeout = \"50ms\"\n"
+        )
+    });
+    let node = node_with_points(&sections.collect::<String>());
+    for end in ENDS {
+        // The first lines provoke responses, which a closed socket rejects.
+        let texts = [
+            format!("bad\n\nbad\n\n{end:?} value=1 1\n"),
+            format!("version\nversion\nversion\nput {end:?} 1500000000 1\n"),
+            format!("{end:?} 1 1600000000\n"),
+        ];
+        for (at, (text, port)) in texts.iter().zip(ports).enumerate() {
+            let _open = send(&node, &format!("127.0.0.1:{port}"), text, end);
+            wait_for_points(&node.client(), &format!("{end:?}"), at + 1);
+        }
+    }
+}
+
+#[test]
+fn writes_over_a_unix_socket_survive_a_hangup() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("socket");
+    let node = node_with_points(&format!("unix-socket-enabled = true\nbind-socket = {path:?}"));
+    let text: String = (0..5).map(|time| post("/write?db=db", "", &format!("m v=1 {time}"))).collect();
+    UnixStream::connect(&path).unwrap().write_all(text.as_bytes()).unwrap();
+    wait_for_points(&node.client(), "m", 5);
+}
+
+#[test]
+fn writes_over_tls_survive_a_hangup() {
+    let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+    let path = directory.path().join("localhost.pem");
+    std::fs::write(&path, LOCALHOST).unwrap();
+    let node = node_with_points(&format!(
+        "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\"\n\
+         tls-enabled = true\ncertificate = {path:?}"
+    ));
+    let mut roots = rustls::RootCertStore::empty();
+    let certificate = rustls::pki_types::pem::PemObject::from_pem_slice(LOCALHOST.as_bytes());
+    roots.add(certificate.unwrap()).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config = Arc::new(builder.unwrap().with_root_certificates(roots).with_no_client_auth());
+    for end in [End::HalfClose, End::Close] {
+        let put =
+            |time| post("/api/put", "", &format!(r#"{{"metric":"{end:?}","timestamp":{time},"value":1}}"#));
+        let session = rustls::ClientConnection::new(Arc::clone(&config), "127.0.0.1".try_into().unwrap());
+        let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        socket.set_nodelay(true).unwrap();
+        let mut stream = rustls::StreamOwned::new(session.unwrap(), socket);
+        stream.write_all((1..=5).map(put).collect::<String>().as_bytes()).unwrap();
+        stream.flush().unwrap();
+        if matches!(end, End::HalfClose) {
+            stream.sock.shutdown(Shutdown::Write).unwrap();
+            let mut text = String::new();
+            // The server may close without a `close_notify`, as this client did.
+            let _ = stream.read_to_string(&mut text);
+            assert_eq!(text.matches("HTTP/1.1 204 ").count(), 5, "{text}");
+        }
+        drop(stream);
+        wait_for_points(&node.client(), &format!("{end:?}"), 5);
+    }
+}
