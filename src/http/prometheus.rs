@@ -79,7 +79,7 @@ impl Http {
         Ok(reply::no_content())
     }
 
-    /// Stores all samples that can be. A piece that finds no room ends it: the sender repeats the whole request.
+    /// Stores all samples that can be. A piece that fails does not stop the later ones.
     async fn write_series(
         &self,
         head: &Head,
@@ -101,12 +101,12 @@ impl Http {
             left_out += series.histograms.len() as u64;
             if points.bytes() >= PIECE_BYTES {
                 let piece = std::mem::replace(&mut points, Points::new(request.validate_keys));
-                sum.add(self.write_piece(head, request, piece).await)?;
+                sum.add(self.write_piece(head, request, piece).await);
             }
             pace.spent(SERIES_NS).await;
         }
         counters::add(&self.cores.counters().prometheus_samples_left_out, left_out);
-        sum.add(self.write_piece(head, request, points).await)?;
+        sum.add(self.write_piece(head, request, points).await);
         sum.all()
     }
 
@@ -191,11 +191,12 @@ struct Sum {
     written: u64,
     dropped: u64,
     reason: Option<String>,
+    /// The first error that leaves it open what was stored.
+    failure: Option<WriteError>,
 }
 
 impl Sum {
-    /// The error is one that leaves it open what is stored.
-    fn add(&mut self, piece: Result<Written, WriteError>) -> Result<(), WriteError> {
+    fn add(&mut self, piece: Result<Written, WriteError>) {
         match piece {
             Ok(piece) => self.written += piece.points,
             Err(WriteError::Partial { reason, dropped, written }) => {
@@ -203,16 +204,16 @@ impl Sum {
                 self.dropped += dropped;
                 self.reason.get_or_insert(reason);
             }
-            Err(error) => return Err(error),
+            Err(error) => _ = self.failure.get_or_insert(error),
         }
-        Ok(())
     }
 
     fn all(self) -> Result<Written, WriteError> {
-        let Self { written, dropped, reason } = self;
-        match reason {
-            None => Ok(Written { points: written }),
-            Some(reason) => Err(WriteError::Partial { reason, dropped, written }),
+        let Self { written, dropped, reason, failure } = self;
+        match (failure, reason) {
+            (Some(error), _) => Err(error),
+            (None, None) => Ok(Written { points: written }),
+            (None, Some(reason)) => Err(WriteError::Partial { reason, dropped, written }),
         }
     }
 }

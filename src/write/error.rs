@@ -1,7 +1,9 @@
 //! Why a write was not wholly done, with the status and the text clients of InfluxDB know.
 //!
-//! The commonest agents throw a batch away on any 4xx and send it again on any 5xx: what may succeed later is a 503
-//! with a time to wait, what never will is a 400.
+//! An error that may pass is a 503 with `Retry-After`, and one that never will is a 4xx, because of how Telegraf
+//! reacts. Its `influxdb` output discards a batch on any 4xx, and on any status if the text contains one of
+//! [`FINAL_PHRASES`]. Its `influxdb_v2` output looks at the status only: it retries a 5xx, 401, 403 or 429, splits
+//! the batch on a 413, and discards it on any other 4xx.
 
 use std::fmt;
 
@@ -42,7 +44,21 @@ const BUSY_RETRY_SECONDS: u32 = 1;
 /// Seconds a client is asked to wait where somebody must act first.
 const REFUSED_RETRY_SECONDS: u32 = 10;
 
+/// Phrases on which Telegraf's `influxdb` output discards a batch (`plugins/outputs/influxdb/http.go`).
+const FINAL_PHRASES: [&str; 5] = [
+    "partial write",
+    "unable to parse",
+    "points beyond retention policy",
+    "retention policy not found",
+    "hinted handoff queue not empty",
+];
+
 impl WriteError {
+    /// Some replicas have the points, or will get them, but fewer than the consistency level requires.
+    pub(super) fn too_few_replicas() -> Self {
+        Self::Unreached("write failed: too few replicas responded for the consistency level".to_owned())
+    }
+
     /// Sent again, the points go by a newer catalogue.
     pub(super) fn shard_dropped() -> Self {
         Self::Busy("write failed: the shard was dropped".to_owned())
@@ -87,7 +103,9 @@ impl fmt::Display for WriteError {
             Self::Partial { reason, dropped, .. } => write!(f, "partial write: {reason} dropped={dropped}"),
             Self::Timeout => f.write_str("timeout"),
             Self::Busy(reason) | Self::Refused(reason) | Self::Unreached(reason) | Self::Failed(reason) => {
-                f.write_str(reason)
+                // A reason may quote a path, a name or another node's error.
+                let hyphenate = |text: String, phrase: &&str| text.replace(phrase, &phrase.replace(' ', "-"));
+                f.write_str(&FINAL_PHRASES.iter().fold(reason.clone(), hyphenate))
             }
         }
     }
@@ -156,7 +174,71 @@ mod tests {
             "partial write: points beyond retention policy dropped=3",
         );
         check(WriteError::Timeout, 503, "timeout");
-        check(WriteError::Unreached("partial write".into()), 503, "partial write");
+    }
+
+    /// Returns whether Telegraf's `influxdb` and `influxdb_v2` outputs keep a batch that got this response.
+    fn telegraf_retries(status: u16, text: &str) -> (bool, bool) {
+        let discards = [
+            "retention policy not found",
+            "hinted handoff queue not empty",
+            "points beyond retention policy",
+            "partial write",
+            "unable to parse",
+        ];
+        let v1 = text.contains("database not found")
+            || (status >= 500 && !discards.iter().any(|phrase| text.contains(phrase)));
+        (v1, status >= 500 || matches!(status, 401 | 403 | 413 | 429))
+    }
+
+    /// Has no catch-all arm, so that a new kind of error needs a decision here.
+    fn should_be_retried(error: &WriteError) -> (bool, bool) {
+        use WriteError::*;
+        match error {
+            Busy(_) | Refused(_) | Timeout | Unreached(_) | Failed(_) => (true, true),
+            DatabaseRequired | InvalidConsistency | InvalidPrecision(_) | Unparsable(_) | Partial { .. } => {
+                (false, false)
+            }
+            // These two are InfluxDB's responses. The `influxdb` output creates a missing database.
+            DatabaseNotFound(_) => (true, false),
+            RetentionPolicyNotFound(_) => (false, true),
+        }
+    }
+
+    #[test]
+    fn telegraf_keeps_its_batch_on_every_retryable_error() {
+        let text = || format!("node 2: {}", FINAL_PHRASES.join(", "));
+        let engine = [
+            Error::Corrupted { file: text(), offset: 0, what: text() },
+            Error::Io { operation: "write".into(), path: text(), errno: libc::EIO },
+            Error::ReadOnly { reason: text() },
+            Error::DiskFull { free_bytes: 0 },
+            Error::Full { what: text().into() },
+            Error::Limit { name: text().into(), wanted: 2, max: 1 },
+            Error::Budget { wanted: 2, max: 1 },
+            Error::Cancelled,
+            Error::Closed,
+            Error::Invalid(text()),
+        ];
+        let meta = [
+            MetaError::Unavailable(text()),
+            MetaError::NodeNotFound,
+            MetaError::DatabaseNotFound("db".into()),
+            MetaError::RetentionPolicyNotFound("rp".into()),
+        ];
+        let own = [
+            WriteError::DatabaseRequired,
+            WriteError::InvalidConsistency,
+            WriteError::InvalidPrecision("x".into()),
+            WriteError::Unparsable(text()),
+            WriteError::Partial { reason: text(), dropped: 1, written: 1 },
+            WriteError::Unreached(text()),
+            WriteError::too_few_replicas(),
+            WriteError::shard_dropped(),
+        ];
+        for error in engine.map(WriteError::from).into_iter().chain(meta.map(WriteError::from)).chain(own) {
+            let retries = telegraf_retries(error.status(), &error.to_string());
+            assert_eq!(retries, should_be_retried(&error), "{} {error}", error.status());
+        }
     }
 
     #[test]

@@ -229,22 +229,31 @@ impl<B: Backend> Writer<B> {
         answer(router.points(), &router.drops, errors)
     }
 
-    /// Has the router given what is left of a body, a `step` at a time, and sends everything.
+    /// Feeds the rest of a body to the router, one `step` at a time, and sends everything. A failure does not stop
+    /// the later rounds, because not every sender retries. Returns the first error.
     async fn read_to_end(
         &self,
         request: &WriteRequest<'_>,
         router: &mut Router,
         mut step: impl FnMut(&mut Router) -> Step,
     ) -> Result<(), WriteError> {
+        let mut result = Ok(());
         loop {
             match step(router) {
-                Step::Paused | Step::More if router.is_full() => self.send(request, router).await?,
-                Step::Paused => self.make_group(request, router).await?,
+                Step::Paused | Step::More if router.is_full() => {
+                    result = result.and(self.send(request, router).await);
+                }
+                Step::Paused => {
+                    if let Err(error) = self.make_group(request, router).await {
+                        router.skip_missing();
+                        result = result.and(Err(error));
+                    }
+                }
                 Step::More => self.backend.give_way().await,
                 Step::Done => break,
             }
         }
-        self.send(request, router).await
+        result.and(self.send(request, router).await)
     }
 
     /// Step 6: reads the body a second time if anybody wants to know of it.

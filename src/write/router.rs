@@ -40,6 +40,8 @@ pub struct Router {
     current: usize,
     /// Time of the point that has no group yet.
     missing: Option<i64>,
+    /// A group could not be created, so points without one are skipped for the rest of the body.
+    skips_missing: bool,
     batches: Vec<Building>,
     /// Batches in use; those after them are kept for their memory.
     batch_count: usize,
@@ -138,6 +140,7 @@ impl Router {
         self.oldest_kept = policy.oldest_kept(now);
         self.policy = Some(policy);
         self.missing = None;
+        self.skips_missing = false;
         self.drop_batches();
         self.points = 0;
         self.earliest = i64::MAX;
@@ -147,6 +150,11 @@ impl Router {
     /// The time for which a group must be made before the paused line can go on.
     pub fn missing(&mut self) -> Option<i64> {
         self.missing.take()
+    }
+
+    /// Skips points without a shard group from now on. The caller reports the write as failed.
+    pub fn skip_missing(&mut self) {
+        self.skips_missing = true;
     }
 
     /// Takes over a newer state of the policy, with the group that was missing.
@@ -300,6 +308,7 @@ impl Sink for Router {
         if !is_current {
             match self.route_at(timestamp) {
                 Some(at) => self.current = at,
+                None if self.skips_missing => return Flow::Continue,
                 None => {
                     self.missing = Some(timestamp);
                     return Flow::Pause;

@@ -25,6 +25,10 @@ pub(crate) struct Fake {
     /// Field names whose rows are dropped as of another type.
     conflicting: RefCell<Vec<Vec<u8>>>,
     pub(crate) fail: RefCell<Option<Error>>,
+    /// Returned for every batch after storing it, as when too few replicas respond.
+    fail_after_storing: RefCell<Option<WriteError>>,
+    /// No shard group can be created, as without a leader.
+    has_no_leader: Cell<bool>,
     gave_way: Cell<u64>,
 }
 
@@ -64,6 +68,9 @@ impl Backend for Fake {
         timestamp: i64,
     ) -> Result<(), MetaError> {
         assert_eq!(database, "db");
+        if self.has_no_leader.get() {
+            return Err(MetaError::Unavailable("no leader".to_owned()));
+        }
         let made = self.groups_made.get() + 1;
         self.groups_made.set(made);
         let mut data = (**self.data.borrow()).clone();
@@ -120,7 +127,7 @@ impl Backend for Fake {
                     ));
                 }
             }
-            outcomes.push(Ok(outcome));
+            outcomes.push(self.fail_after_storing.borrow().clone().map_or(Ok(outcome), Err));
             self.arrived.borrow_mut().entry(write.shard.0).or_default().push(batch);
         }
         outcomes
@@ -236,6 +243,28 @@ fn a_body_of_many_megabytes_is_sent_in_rounds_and_gives_way() {
     assert_eq!(rows(&writer).len(), 600_000);
     assert!(writer.backend().gave_way.get() > 20);
     assert!(writer.backend().arrived.borrow().values().all(|batches| batches.len() > 1));
+}
+
+#[test]
+fn a_failed_round_does_not_stop_the_later_ones() {
+    let writer = Writer::new(fake(0));
+    *writer.backend().fail_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());
+    let text = "x".repeat(10_000);
+    let body: String = (0..1_000).map(|at| format!("m s=\"{text}\" {}\n", NOW + at)).collect();
+    assert_eq!(write(&writer, &body), Err(WriteError::too_few_replicas()));
+    assert_eq!(rows(&writer).len(), 1_000);
+}
+
+#[test]
+fn a_group_that_cannot_be_created_costs_only_its_own_points() {
+    let writer = Writer::new(fake(0));
+    write(&writer, "m v=1").expect("creates the current group");
+    writer.backend().has_no_leader.set(true);
+    let body = format!("a v=1\nb v=1 {}\nc v=1", NOW + HOUR);
+    assert_eq!(write(&writer, &body), Err(WriteError::Refused("no leader".to_owned())));
+    assert_eq!(rows(&writer), ["a", "c", "m"].map(|name| (name.to_owned(), NOW)));
+    writer.backend().has_no_leader.set(false);
+    assert_eq!(write(&writer, &body), Ok(Written { points: 3 }));
 }
 
 #[test]

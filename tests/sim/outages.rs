@@ -47,7 +47,8 @@ fn a_batch_that_is_refused_again_and_again_is_kept_once() {
         let before = first.hints_kept();
         for _ in 0..10 {
             let refused = first.write_at(All, 0, "m v=1i 1").await.expect_err("an owner is away");
-            assert_eq!((refused.status(), refused.to_string().as_str()), (503, "partial write"));
+            let text = "write failed: too few replicas responded for the consistency level";
+            assert_eq!((refused.status(), refused.to_string().as_str()), (503, text));
             wait(&world, 1).await;
         }
         assert_eq!(first.hints_kept() - before, 1);

@@ -43,9 +43,9 @@ impl Repeats {
         if known.insert(hash) {
             return Ok(());
         }
-        Err(WriteError::Unreached(match there {
-            0 => format!("write failed: node {first} does not answer"),
-            _ => "partial write".to_owned(),
-        }))
+        Err(match there {
+            0 => WriteError::Unreached(format!("write failed: node {first} does not answer")),
+            _ => WriteError::too_few_replicas(),
+        })
     }
 }

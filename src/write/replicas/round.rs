@@ -42,7 +42,7 @@ impl Progress {
         match &self.refusal {
             _ if self.is_dropped => WriteError::shard_dropped(),
             // Some have it, or will have.
-            _ if self.taken + self.open > 0 => WriteError::Unreached("partial write".to_owned()),
+            _ if self.taken + self.open > 0 => WriteError::too_few_replicas(),
             Some(WriteError::Unreached(reason)) => WriteError::Unreached(format!("write failed: {reason}")),
             // This node's own words, as of a single one.
             Some(refusal) => refusal.clone(),

@@ -346,6 +346,7 @@ const LEVELS: [Consistency; 4] = [Consistency::Any, Consistency::One, Consistenc
 #[test]
 fn a_level_counts_owners_and_what_they_did_not_take_is_kept_for_them() {
     let failed = "write failed: node 3 does not answer";
+    let few = "write failed: too few replicas responded for the consistency level";
     let check = |owners: &[u64], gone: &[u64], wanted: [&str; 4]| {
         for (level, wanted) in LEVELS.into_iter().zip(wanted) {
             let are: Vec<_> = gone.iter().map(|node| (*node, Is::Silent)).collect();
@@ -364,9 +365,9 @@ fn a_level_counts_owners_and_what_they_did_not_take_is_kept_for_them() {
         }
     };
     check(&[1, 2, 3], &[], ["", "", "", ""]);
-    check(&[1, 2, 3], &[3], ["", "", "", "partial write"]);
-    check(&[1, 2, 3], &[2, 3], ["", "", "partial write", "partial write"]);
-    check(&[2, 3], &[3], ["", "", "partial write", "partial write"]);
+    check(&[1, 2, 3], &[3], ["", "", "", few]);
+    check(&[1, 2, 3], &[2, 3], ["", "", few, few]);
+    check(&[2, 3], &[3], ["", "", few, few]);
     check(&[3], &[3], ["", failed, failed, failed]);
 }
 
