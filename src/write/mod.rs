@@ -160,7 +160,7 @@ impl<B: Backend> Writer<B> {
     pub async fn write_lines(&self, request: &WriteRequest<'_>, body: &[u8]) -> Result<Written, WriteError> {
         let mut spare = self.take_spare();
         let result = self.write_with(request, body, &mut spare).await;
-        self.tell(request, Body::Lines(body), &mut spare, &result).await;
+        self.tell(request, Body::Lines(body), &mut spare).await;
         self.keep_spare(spare);
         result
     }
@@ -178,7 +178,7 @@ impl<B: Backend> Writer<B> {
         }
         let mut spare = self.take_spare();
         let result = self.route(request, points, &mut spare.router).await;
-        self.tell(request, Body::Points(points), &mut spare, &result).await;
+        self.tell(request, Body::Points(points), &mut spare).await;
         self.keep_spare(spare);
         result
     }
@@ -257,13 +257,7 @@ impl<B: Backend> Writer<B> {
     }
 
     /// Step 6: reads the body a second time if anybody wants to know of it.
-    async fn tell(
-        &self,
-        request: &WriteRequest<'_>,
-        body: Body<'_>,
-        spare: &mut Spare,
-        result: &Result<Written, WriteError>,
-    ) {
+    async fn tell(&self, request: &WriteRequest<'_>, body: Body<'_>, spare: &mut Spare) {
         if self.late.is_empty() && self.taps.is_empty() {
             return;
         }
@@ -272,8 +266,7 @@ impl<B: Backend> Writer<B> {
         let (database, policy) = (request.database, policy.name.as_str());
         // A write that failed may have stored some of its points.
         let is_late = self.late.concerns(database, policy, earliest);
-        let is_stored = matches!(result, Ok(_) | Err(WriteError::Partial { .. }));
-        let is_wanted = is_stored && self.taps.concerns(database, policy);
+        let is_wanted = spare.router.may_be_stored && self.taps.concerns(database, policy);
         if is_late {
             self.read_again(request, body, spare, &mut self.late.noting(database, policy)).await;
         }
@@ -343,9 +336,13 @@ impl<B: Backend> Writer<B> {
     async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
         let (version, node) = self.backend.version();
         let (batches, lines) = router.take(version, node);
+        // A replica that rejects a batch gets it later as a hint.
+        router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
         let mut failed = None;
         for (result, lines) in self.backend.write(batches, request.consistency).await.into_iter().zip(&lines)
         {
+            router.may_be_stored |=
+                matches!(result, Ok(_) | Err(WriteError::Unreached(_) | WriteError::Timeout));
             match result {
                 Ok(outcome) => router.note_outcome(lines, &outcome),
                 Err(error) => failed = failed.or(Some(error)),

@@ -56,6 +56,8 @@ pub struct Router {
     /// The least time of all points of the body.
     earliest: i64,
     pub drops: Drops,
+    /// A batch of this body is stored on some replica, or may be.
+    pub may_be_stored: bool,
 }
 
 /// One shard group and the batches of its shards.
@@ -145,6 +147,7 @@ impl Router {
         self.points = 0;
         self.earliest = i64::MAX;
         self.drops = Drops::default();
+        self.may_be_stored = false;
     }
 
     /// The time for which a group must be made before the paused line can go on.

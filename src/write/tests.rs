@@ -356,10 +356,7 @@ fn a_named_policy_gets_the_points() {
     assert_eq!(written, Ok(Written { points: 2 }));
 }
 
-/// Prometheus, graphite, OpenTSDB, collectd and SELECT … INTO write such points.
-#[test]
-fn points_that_never_were_lines_are_routed_and_told_of_as_others() {
-    let writer = Writer::new(fake(24 * HOUR));
+fn subscribe(writer: &Writer<Fake>) -> flume::Receiver<tap::Lines> {
     let (sender, copies) = flume::unbounded();
     writer.taps.replace(vec![tap::Tap {
         database: "db".to_owned(),
@@ -369,6 +366,28 @@ fn points_that_never_were_lines_are_routed_and_told_of_as_others() {
         bytes_max: 1 << 20,
         points_lost: Default::default(),
     }]);
+    copies
+}
+
+#[test]
+fn subscribers_get_points_that_a_failed_write_stored() {
+    let writer = Writer::new(fake(0));
+    let copies = subscribe(&writer);
+    for error in [WriteError::too_few_replicas(), WriteError::Timeout] {
+        *writer.backend().fail_after_storing.borrow_mut() = Some(error.clone());
+        assert_eq!(write(&writer, "m v=1 5"), Err(error));
+        assert_eq!(copies.try_recv().expect("a copy").bytes, "m v=1 5\n");
+    }
+    *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
+    write(&writer, "m v=1 5").expect_err("full");
+    assert!(copies.is_empty(), "nothing was stored");
+}
+
+/// Prometheus, graphite, OpenTSDB, collectd and SELECT … INTO write such points.
+#[test]
+fn points_that_never_were_lines_are_routed_and_told_of_as_others() {
+    let writer = Writer::new(fake(24 * HOUR));
+    let copies = subscribe(&writer);
     writer.late.exchange(vec![crate::cores::request::LateWatch {
         number: 0,
         database: "db".to_owned(),
