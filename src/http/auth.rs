@@ -29,6 +29,24 @@ enum Given {
 #[derive(Deserialize)]
 struct Claims {
     username: Option<serde_json::Value>,
+    exp: Option<serde_json::Value>,
+    nbf: Option<serde_json::Value>,
+}
+
+impl Claims {
+    /// Checks `exp` and `nbf` against `now`, in seconds. RFC 7519 allows fractions, which `jsonwebtoken` cannot
+    /// read with this build's `serde_json` features, and it ignores an `nbf` that it cannot read.
+    fn check_times(&self, now: f64) -> Result<(), &'static str> {
+        let expires = self.exp.as_ref().and_then(serde_json::Value::as_f64);
+        if now >= expires.ok_or("token expiration required")? {
+            return Err("token is expired");
+        }
+        match self.nbf.as_ref().map(serde_json::Value::as_f64) {
+            Some(None) => Err("nbf in token must be a number"),
+            Some(Some(not_before)) if now < not_before => Err("token is not valid yet"),
+            _ => Ok(()),
+        }
+    }
 }
 
 impl Http {
@@ -96,20 +114,18 @@ impl Http {
             return Err(format!("unexpected signing method: {:?}", header.alg));
         }
         let mut validation = Validation::new(header.alg);
-        validation.leeway = 0;
-        validation.validate_nbf = true;
+        validation.required_spec_claims.clear();
+        validation.validate_exp = false;
         validation.validate_aud = false;
         let key = DecodingKey::from_secret(secret.as_bytes());
         let claims = jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(|error| {
             use jsonwebtoken::errors::ErrorKind;
             match error.kind() {
-                ErrorKind::MissingRequiredClaim(_) => "token expiration required".to_owned(),
-                ErrorKind::ExpiredSignature => "token is expired".to_owned(),
-                ErrorKind::ImmatureSignature => "token is not valid yet".to_owned(),
                 ErrorKind::InvalidSignature => "signature is invalid".to_owned(),
                 _ => error.to_string(),
             }
         })?;
+        claims.claims.check_times(self.cores.runtime().wall_ns() as f64 / 1e9)?;
         match claims.claims.username {
             None => Err("token must contain a username".to_owned()),
             Some(serde_json::Value::String(name)) if !name.is_empty() => Ok(name),
@@ -128,11 +144,14 @@ fn given(head: &Head, parameters: &Parameters) -> Given {
     from_header(&head.parts.headers)
 }
 
+/// Returns the scheme and the credentials of the `Authorization` header. They may be any UTF-8 text.
+pub(super) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
+    let value = std::str::from_utf8(headers.get(AUTHORIZATION)?.as_bytes()).ok()?;
+    Some(value.split_once(' ').unwrap_or((value, "")))
+}
+
 fn from_header(headers: &HeaderMap) -> Given {
-    let Some(value) = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()) else {
-        return Given::Nothing;
-    };
-    let (scheme, rest) = value.split_once(' ').unwrap_or((value, ""));
+    let Some((scheme, rest)) = authorization(headers) else { return Given::Nothing };
     let pair = match scheme.to_ascii_lowercase().as_str() {
         "bearer" => return Given::Bearer(rest.trim().to_owned()),
         "token" => Some(rest.to_owned()),

@@ -42,7 +42,7 @@ fn malformed(Malformed(what): Malformed) -> ApiError {
 
 impl Http {
     pub(super) async fn moving(self: &Rc<Self>, head: &Head, body: RequestBody) -> Result<Response<Answer>> {
-        if is_from_another_site(&head.parts.headers) {
+        if is_from_another_site(&head.parts.method, &head.parts.headers) {
             return Err(ApiError::forbidden("no page of another website may move data"));
         }
         self.authorize_admin(head).await?;

@@ -1,12 +1,16 @@
-//! Where a request comes from that a browser sends. A page of another website can send one with what its reader's browser knows: his
-//! network, and the password he typed. Such a page may ask; it may change nothing, unless it says itself who it is.
+//! Protection against cross-site requests. A page of another website can make a browser send requests from inside
+//! its network, with the Basic credentials that it has cached. Such a page may query. It may run statements that
+//! change something only with valid credentials that it supplies itself.
 
-use http::HeaderMap;
-use http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
+use http::header::{ACCEPT, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
+use http::{HeaderMap, Method};
 
+use super::auth::authorization;
+use super::parameters::Safeguard;
 use super::{Head, Http, Parameters};
 use crate::error::ApiError;
 use crate::influxql::Statement;
+use crate::meta::UserInfo;
 use crate::statement::executor::is_change;
 
 /// Only the console sends it: CORS lets no page of another website do so.
@@ -17,23 +21,38 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FORWARDED: [HeaderName; 2] = [http::header::FORWARDED, HeaderName::from_static("x-forwarded-for")];
 
 impl Http {
-    /// Refuses changes to whom they are not open, whatever rights the user has.
+    /// Refuses changes to whom they are not open, whatever rights the user has. `user` is set only if
+    /// credentials were verified.
     pub(super) fn authorize_changes(
         &self,
         head: &Head,
         parameters: &Parameters,
+        user: Option<&UserInfo>,
         statements: &[Statement],
     ) -> Result<(), ApiError> {
+        let is_read_only = parameters.is_on(Safeguard::ReadOnly)?;
         let Some(change) = statements.iter().find(|statement| is_change(statement)) else { return Ok(()) };
-        if parameters.is_true("readonly") {
+        if is_read_only {
             return Err(ApiError::forbidden(format!(
                 "readonly=true refuses what changes something: {change}"
             )));
         }
         self.authorize_console_change(head)?;
+        self.authorize_site(head, parameters, user.is_some())
+    }
+
+    /// Rejects a change that a page of another website may have requested. `is_authenticated`: the request's
+    /// credentials were verified.
+    pub(super) fn authorize_site(
+        &self,
+        head: &Head,
+        parameters: &Parameters,
+        is_authenticated: bool,
+    ) -> Result<(), ApiError> {
         let headers = &head.parts.headers;
-        let is_open = self.config.http.cross_site_changes || names_its_user(headers, parameters);
-        if !is_open && is_from_another_site(headers) {
+        let is_open =
+            self.config.http.cross_site_changes || (is_authenticated && names_its_user(headers, parameters));
+        if !is_open && is_from_another_site(&head.parts.method, headers) {
             return Err(ApiError::forbidden(
                 "a page of another website may not change anything; [http] cross-site-changes = true allows it",
             ));
@@ -52,25 +71,36 @@ impl Http {
 
 /// What a browser adds by itself is no such thing: it does for every page.
 fn names_its_user(headers: &HeaderMap, parameters: &Parameters) -> bool {
-    let scheme = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let scheme = scheme.split(' ').next().unwrap_or_default();
+    let (scheme, _) = authorization(headers).unwrap_or_default();
     (!parameters.get("u").is_empty() && !parameters.get("p").is_empty())
         || scheme.eq_ignore_ascii_case("token")
         || scheme.eq_ignore_ascii_case("bearer")
 }
 
-/// Browsers say so themselves, over plain HTTP only by the origin. Other clients send neither.
-pub(super) fn is_from_another_site(headers: &HeaderMap) -> bool {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+/// Returns whether a browser sent the request for another site, or may have.
+///
+/// Browsers send `Sec-Fetch-Site` only over HTTPS and to the local machine. Elsewhere a POST has an `Origin`, but
+/// the GET of an image or a link has at most a `Referer`, which the page can suppress. A browser's GET with none of
+/// these therefore counts as cross-site.
+pub(super) fn is_from_another_site(method: &Method, headers: &HeaderMap) -> bool {
+    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     if headers.contains_key(CONSOLE) {
         return false;
     }
-    match (text(FETCH_SITE), text(ORIGIN)) {
-        (Some(site), _) => site == "cross-site",
-        (None, None) => false,
-        (None, Some(origin)) => {
-            let origin = origin.split_once("://").map(|(_, authority)| host_of(authority));
-            origin.is_none() || origin != text(HOST).map(host_of)
+    if let Some(site) = text(FETCH_SITE) {
+        return site == "cross-site";
+    }
+    let is_get = method == Method::GET;
+    match text(ORIGIN).or(text(REFERER).filter(|_| is_get)) {
+        Some(url) => {
+            let authority = url.split_once("://").and_then(|(_, rest)| rest.split('/').next());
+            authority.is_none() || authority.map(host_of) != text(HOST).map(host_of)
+        }
+        None => {
+            // Every browser engine names Gecko. PowerShell and Qt claim only to be Mozilla.
+            let is_browser = text(USER_AGENT).is_some_and(|agent| agent.contains("Gecko"))
+                || text(ACCEPT).is_some_and(|types| types.starts_with("image/"));
+            is_get && is_browser
         }
     }
 }
@@ -112,7 +142,7 @@ mod tests {
             (&[("origin", "http://evil"), ("host", "db:8086")], true),
             (&[("origin", "null"), ("host", "db:8086")], true),
         ] {
-            assert_eq!(is_from_another_site(&headers(list)), is_other, "{list:?}");
+            assert_eq!(is_from_another_site(&Method::POST, &headers(list)), is_other, "{list:?}");
         }
     }
 

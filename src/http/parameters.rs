@@ -1,16 +1,37 @@
 //! Parameters of a request: of the query string and of form bodies, percent-decoded.
 
+use crate::error::ApiError;
+
+/// Parameters that switch a protection on. See [`Parameters::is_on`].
+#[derive(Debug, Clone, Copy)]
+pub enum Safeguard {
+    ReadOnly,
+    Spreadsheet,
+}
+
+impl Safeguard {
+    const ALL: [Self; 2] = [Self::ReadOnly, Self::Spreadsheet];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::ReadOnly => "readonly",
+            Self::Spreadsheet => "spreadsheet",
+        }
+    }
+}
+
 /// In order of appearance; a form's come before those of the query string, so that they win.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
     pub fn parse(text: &str) -> Self {
-        let pairs = text.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';'));
-        // A pair with a bad escape counts as not sent, as in Go.
-        let pairs = pairs.filter(|pair| has_good_escapes(pair)).map(|pair| {
+        let pairs = text.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(name), decode(value))
+            // A malformed pair counts as not sent, as in Go. A safeguard is kept, so that it is rejected.
+            let is_kept = (!pair.contains(';') && has_good_escapes(pair))
+                || Safeguard::ALL.iter().any(|safeguard| safeguard.name() == name);
+            is_kept.then(|| (decode(name), decode(value)))
         });
         Self(pairs.collect())
     }
@@ -27,6 +48,18 @@ impl Parameters {
     /// Whether a name is given with the value "true".
     pub fn is_true(&self, name: &str) -> bool {
         self.get(name) == "true"
+    }
+
+    /// Returns whether any value of a safeguard is true, in the URL or in the form. A value that is not a boolean
+    /// is an error, because ignoring it would silently leave the protection off.
+    pub fn is_on(&self, safeguard: Safeguard) -> Result<bool, ApiError> {
+        let name = safeguard.name();
+        let mut values = self.iter().filter(|(known, _)| *known == name);
+        values.try_fold(false, |is_on, (_, value)| match value.to_ascii_lowercase().as_str() {
+            "true" | "t" | "1" | "yes" | "y" | "on" => Ok(true),
+            "false" | "f" | "0" | "no" | "n" | "off" => Ok(is_on),
+            _ => Err(ApiError::bad_request(format!("invalid {name} {value:?} (use true or false)"))),
+        })
     }
 
     /// Puts others before these.

@@ -17,6 +17,7 @@ use http::{Method, Response};
 use tidemark_net::http1::{Answer, Cancellation, RequestBody};
 
 use super::encode::{Encoder, Epoch, Options};
+use super::parameters::Safeguard;
 use super::{Head, Http, Parameters, reply};
 use crate::cores::counters;
 use crate::error::ApiError;
@@ -100,7 +101,7 @@ impl Http {
             privilege::authorize(&query.statements, &database, user.as_ref(), &data)
                 .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
         }
-        self.authorize_changes(head, &parameters, &query.statements)?;
+        self.authorize_changes(head, &parameters, user.as_ref(), &query.statements)?;
         let asked = Asked {
             database,
             retention_policy: parameters.get("rp").to_owned(),
@@ -114,7 +115,7 @@ impl Http {
             runtime.spawn(Priority::Query, run_unseen(runtime.clone(), executor, query.statements, asked));
             return Ok(reply::no_content());
         }
-        let options = self.options(head, &parameters);
+        let options = self.options(head, &parameters)?;
         self.stream(query.statements, is_long, asked, options, cancellation).await
     }
 
@@ -130,17 +131,17 @@ impl Http {
         parsed.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
     }
 
-    fn options(&self, head: &Head, parameters: &Parameters) -> Options {
+    fn options(&self, head: &Head, parameters: &Parameters) -> Result<Options, ApiError> {
         let chunk_size = parameters.is_true("chunked").then(|| {
             parameters.get("chunk_size").parse().ok().filter(|&rows: &usize| rows > 0).unwrap_or(CHUNK_ROWS)
         });
-        Options {
+        Ok(Options {
             format: head.format(),
             epoch: Epoch::from_parameter(parameters.get("epoch")),
             chunk_size,
-            is_for_spreadsheet: parameters.is_true("spreadsheet"),
+            is_for_spreadsheet: parameters.is_on(Safeguard::Spreadsheet)?,
             row_max: if chunk_size.is_some() { 0 } else { self.config.http.max_row_limit as usize },
-        }
+        })
     }
 
     /// Starts the statements and waits for the first bytes.

@@ -44,6 +44,33 @@ fn the_first_administrator_is_made_before_anything_else() {
 }
 
 #[test]
+fn token_times_may_have_fractions() {
+    let node = node_with_users("");
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs() as f64;
+    for (exp, nbf, status) in [
+        (now + 600.25, serde_json::Value::Null, 200),
+        (now + 600.25, (now - 0.25).into(), 200),
+        (now - 0.25, serde_json::Value::Null, 401),
+        (now + 600.0, (now + 300.25).into(), 401),
+        (now + 600.0, "tomorrow".into(), 401),
+    ] {
+        let claims = serde_json::json!({"username": "root", "exp": exp, "nbf": nbf});
+        let bearer = format!("Bearer {}", token(claims.clone(), SECRET, jsonwebtoken::Algorithm::HS256));
+        let reply = ask(&node.client(), "", &[("Authorization", &bearer)], "SHOW DATABASES");
+        assert_eq!(reply.status, status, "{claims}: {}", reply.body);
+    }
+}
+
+#[test]
+fn a_token_header_accepts_a_password_beyond_ascii() {
+    let node = Node::start("auth-enabled = true");
+    let client = node.client();
+    ask(&client, "", &[], "CREATE USER a WITH PASSWORD 'grüße' WITH ALL PRIVILEGES");
+    assert_eq!(ask(&client, "", &[("Authorization", "Token a:grüße")], "SHOW DATABASES").status, 200);
+    assert_eq!(ask(&client, "", &[("Authorization", "Token a:größe")], "SHOW DATABASES").status, 401);
+}
+
+#[test]
 fn each_way_to_say_who_one_is_is_understood_and_wrong_ones_are_refused() {
     let node = node_with_users("");
     let client = node.client();

@@ -166,7 +166,6 @@ fn a_page_of_another_website_asks_and_changes_nothing() {
     assert_eq!(ask(&client, &other, "", "CREATE DATABASE db").status, 403);
     assert_eq!(ask(&client, &[("Origin", "http://evil.example")], "", "CREATE DATABASE db").status, 403);
     assert_eq!(ask(&client, &other, "", "SHOW DATABASES").status, 200);
-    assert_eq!(ask(&client, &other, "u=a&p=b", "CREATE DATABASE db").status, 200, "it says who it is");
     assert_eq!(ask(&client, &[("Sec-Fetch-Site", "same-origin")], "", "DROP DATABASE db").status, 200);
     let node = Node::start("cross-site-changes = true");
     assert_eq!(ask(&node.client(), &other, "", "CREATE DATABASE db").status, 200);

@@ -29,6 +29,7 @@ mod refused;
 mod rejects;
 mod released;
 mod restart;
+mod safeguards;
 mod shell;
 mod start;
 mod statistics;
