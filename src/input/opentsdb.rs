@@ -104,9 +104,6 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         add(&self.counters.telnet_connections, 1);
         let open = &self.counters.telnet_connections_open_now;
         open.set(open.get() + 1);
-        if first.starts_with(BYTE_ORDER_MARK) {
-            first.drain(..BYTE_ORDER_MARK.len());
-        }
         let served = self.telnet(&mut stream, first).await;
         open.set(open.get() - 1);
         served
@@ -138,6 +135,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
     /// One line; what is answered to it.
     async fn line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
         add(&self.counters.telnet_bytes, line.len() as u64);
+        let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
         let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
         match words[..] {
             [] => None,

@@ -11,6 +11,10 @@ use super::structure::{Ends, Marks};
 /// Pieces up to this length are copied as vectors.
 const PIECE: usize = 64;
 
+/// A new key that starts with this byte is left to the plain parser, which skips byte-order marks. No known key
+/// starts with a mark, so lines of known series need no check.
+const MARK_START: u8 = super::BYTE_ORDER_MARK[0];
+
 /// How a key was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Spelled {
@@ -59,7 +63,7 @@ impl Canonical {
             || !are_apart
             || end - at > KEY_BYTES_PLAIN
             || options.validate_keys
-            || matches!(body[at], b'\t' | 0 | b'#')
+            || matches!(body[at], b'\t' | 0 | b'#' | MARK_START)
         {
             return None;
         }

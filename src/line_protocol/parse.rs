@@ -141,7 +141,7 @@ impl Parser {
             if self.is_piece && !line::ends_surely(body, end) {
                 return Step::Done;
             }
-            let start = line::skip_blanks(&body[..end], self.at);
+            let start = text_start(&body[..end], self.at);
             let text = without_end(&body[start..end]);
             if !text.is_empty() && text[0] != b'#' {
                 match self.read_line(text, sink) {
@@ -306,6 +306,16 @@ impl Parser {
             }
         }))
     }
+}
+
+/// Returns where the text of the line at `at` starts, after blanks and byte-order marks. Concatenated files have
+/// marks in the middle.
+fn text_start(line: &[u8], at: usize) -> usize {
+    let mut start = line::skip_blanks(line, at);
+    while line[start..].starts_with(BYTE_ORDER_MARK) {
+        start = line::skip_blanks(line, start + BYTE_ORDER_MARK.len());
+    }
+    start
 }
 
 /// A line without what ends it. A carriage return inside quotes has them behind it. Where quotes never end, a newline

@@ -259,6 +259,18 @@ fn a_body_from_windows_is_that_of_any_other_system() {
 }
 
 #[test]
+fn a_byte_order_mark_is_skipped_at_the_start_of_any_line() {
+    let body = "m v=1 1\n\u{feff}m v=2 2\n\u{feff}# note\n\u{feff}\n\u{feff}\u{feff} m,t=a v=3 3\n\
+                \u{feff}m v=4 4\nｍ v=5 5\nm s=\"a\n\u{feff}b\" 6\n\u{feff}";
+    let (sink, errors) = parse(body);
+    assert_eq!(errors, None);
+    let keys: Vec<_> = sink.points.iter().map(|point| String::from_utf8_lossy(point.key.as_ref())).collect();
+    assert_eq!(keys, ["m", "m", "m,t=a", "m", "ｍ", "m"]);
+    assert_eq!(sink.points[5].fields[b"s".as_slice()], Value::String("a\n\u{feff}b".into()));
+    fuzz(body.as_bytes());
+}
+
+#[test]
 fn a_name_in_an_old_code_page_is_kept_and_told() {
     let read = |body: &[u8]| {
         let mut parser = Parser::new(options(""), Scratch::default());

@@ -117,6 +117,7 @@ fn told(body: &[u8], refused: Vec<(Range<usize>, Option<String>)>, mut errors: &
     let lines = refused.into_iter().map(|(range, reason)| {
         let at = range.start;
         let text = String::from_utf8_lossy(&body[range]);
+        let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\0']);
         let text = text.trim_matches(['\n', '\r', ' ', '\t', '\0']);
         let reason = reason.unwrap_or_else(|| {
             let rest = errors.strip_prefix("unable to parse '").and_then(|rest| {

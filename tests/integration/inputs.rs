@@ -196,3 +196,19 @@ fn refused(section: &str, why: &str) {
     let all = String::from_utf8_lossy(&all);
     assert!(all.contains(why), "{all}");
 }
+
+#[test]
+fn concatenated_files_with_byte_order_marks_lose_no_line() {
+    let (tcp, opentsdb) = (free_port(), free_port());
+    let node = Node::start(&format!(
+        "[[tcp]]\nenabled = true\nbind-address = \"127.0.0.1:{tcp}\"\ndatabase = \"db\"\n\
+         [[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{opentsdb}\"\ndatabase = \"db\"\n\
+         batch-timeout = \"50ms\"\n"
+    ));
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    assert_eq!(client.write("db=db", "\u{feff}m value=1 1\n\u{feff}m value=1 2\n").status, 204);
+    send(tcp, "\u{feff}m value=1 3\n\u{feff}m value=1 4\n");
+    send(opentsdb, "\u{feff}put m 1500000000 1\n\u{feff}put m 1500000001 1\n");
+    client.query_until("db", "SELECT count(value) FROM m", "[[0,6]]");
+}

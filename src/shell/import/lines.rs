@@ -51,6 +51,9 @@ impl Lines {
         if self.ahead().is_empty() && !self.read_on()? {
             return Ok(None);
         }
+        while self.ahead().starts_with(BYTE_ORDER_MARK) {
+            self.start += BYTE_ORDER_MARK.len();
+        }
         let first = self.first_end();
         if matches!(self.ahead()[..first].trim_ascii_start().first(), None | Some(b'#')) {
             self.give(first, line);
@@ -104,11 +107,7 @@ impl Lines {
         if 2 * self.start >= self.read.len() {
             self.read.drain(..std::mem::take(&mut self.start));
         }
-        let is_first = self.source.offset == 0;
         self.is_over |= !self.source.read_line(&mut self.read)?;
-        if is_first && self.read.starts_with(BYTE_ORDER_MARK) {
-            self.start = BYTE_ORDER_MARK.len();
-        }
         Ok(!self.is_over)
     }
 }
