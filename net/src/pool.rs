@@ -46,7 +46,7 @@ impl Pool {
         Reservation { pool: self.clone(), bytes: 0 }
     }
 
-    /// Takes `bytes` at once, or says that the pool is full.
+    /// Takes `bytes` at once. Fails as [`Reservation::grow`] does.
     pub fn try_reserve(&self, bytes: u64) -> Result<Reservation> {
         let mut reservation = self.empty();
         reservation.grow(bytes)?;
@@ -57,7 +57,7 @@ impl Pool {
     /// refused at once.
     pub async fn reserve(&self, bytes: u64) -> Result<Reservation> {
         if bytes > self.0.limit {
-            return Err(Error::PoolFull { wanted: bytes, limit: self.0.limit });
+            return Err(Error::TooLarge { bytes_max: self.0.limit });
         }
         if self.0.waiting.borrow().is_empty() && self.take(bytes) {
             return Ok(Reservation { pool: self.clone(), bytes });
@@ -119,8 +119,17 @@ impl Reservation {
         self.bytes
     }
 
-    /// Takes more without waiting.
+    /// Returns the most that this reservation can ever hold.
+    pub fn limit(&self) -> u64 {
+        self.pool.limit()
+    }
+
+    /// Takes more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be too small, and
+    /// with [`Error::PoolFull`] if a later attempt may succeed.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
+        if bytes > self.limit() - self.bytes {
+            return Err(Error::TooLarge { bytes_max: self.limit() });
+        }
         if !self.pool.take(bytes) {
             return Err(Error::PoolFull { wanted: self.bytes + bytes, limit: self.pool.limit() });
         }
@@ -146,7 +155,8 @@ mod tests {
         block_on(async {
             let pool = Pool::new(100);
             let held = pool.try_reserve(80).unwrap();
-            assert!(pool.try_reserve(21).is_err());
+            assert!(matches!(pool.try_reserve(21), Err(Error::PoolFull { .. })));
+            assert!(matches!(pool.try_reserve(101), Err(Error::TooLarge { .. })));
             let mut first = Box::pin(pool.reserve(50));
             let mut second = Box::pin(pool.reserve(10));
             assert!(poll_once(&mut first).await.is_none());

@@ -171,11 +171,12 @@ impl Http {
         let bad = |error: snap::Error| ApiError::bad_request(error.to_string());
         let length = snap::raw::decompress_len(&compressed).map_err(bad)?;
         let limit = self.config.http.max_body_size.0;
-        if limit > 0 && length as u64 > limit {
+        // The message is about as large again as its bytes.
+        let needed = 2 * length as u64;
+        if (limit > 0 && length as u64 > limit) || compressed.reserved() + needed > self.bodies.limit() {
             return Err(ApiError::body_too_large());
         }
-        // The message is about as large again as its bytes.
-        let room = self.bodies.try_reserve(2 * length as u64)?;
+        let room = self.bodies.try_reserve(needed)?;
         let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(bad)?;
         Ok((bytes.into(), room))
     }
@@ -349,7 +350,10 @@ impl ResultSink for SeriesSink {
         let labels = labels(&piece);
         let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
         let bytes = SAMPLE_BYTES * (times.len() + labels.len()) as u64 + 2 * label_bytes as u64;
-        self.room.grow(bytes).map_err(|error| QueryError::statement(error.to_string()))?;
+        let (wanted, limit) = (self.room.bytes() + bytes, self.room.limit());
+        self.room.grow(bytes).map_err(|_| {
+            QueryError::statement(format!("no memory for a response of {wanted} bytes; the pool has {limit}"))
+        })?;
         let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
             (Cell::Time(time), Cell::Float(value)) => {
                 Some(Sample { value, timestamp: time.div_euclid(1_000_000) })

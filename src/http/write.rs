@@ -19,6 +19,9 @@ const TRACED_BYTES_MAX: usize = 64 << 10;
 /// Bytes from which a body is read while it comes in; a shorter one is mostly there at once.
 const EARLY_BYTES_MIN: u64 = 64 << 10;
 
+/// The parser keeps positions in 32 bits, whatever `max-body-size` allows.
+const BODY_BYTES_MAX: u64 = u32::MAX as u64;
+
 /// Where the points of a request go.
 pub(super) struct Target<'a> {
     pub database: &'a str,
@@ -221,8 +224,8 @@ impl Http {
             return Err(ApiError::new(411, "Length Required"));
         }
         let limit = match self.config.http.max_body_size.0 {
-            0 => u64::MAX,
-            limit => limit,
+            0 => BODY_BYTES_MAX,
+            limit => limit.min(BODY_BYTES_MAX),
         };
         let headers = &head.parts.headers;
         let first = RequestBody::first_reservation(headers, limit)?;

@@ -14,6 +14,7 @@ mod incomplete_backup;
 mod inputs;
 mod inspect;
 mod kill;
+mod large_requests;
 mod limits;
 mod machine;
 mod malformed;

@@ -142,7 +142,7 @@ impl RequestBody {
         }
         Ok(match (Encoding::of(headers), length) {
             (Encoding::Identity, Some(length)) => length,
-            _ => BODY_STEP_BYTES,
+            _ => BODY_STEP_BYTES.min(bytes_max),
         })
     }
 
@@ -270,7 +270,10 @@ impl Allowance {
         }
         if wanted > self.reservation.bytes() {
             let missing = wanted - self.reservation.bytes();
-            self.reservation.grow(missing.next_multiple_of(BODY_STEP_BYTES))?;
+            // Rounding up must not reject a body that fits.
+            let rest_of_pool = self.reservation.limit() - self.reservation.bytes();
+            self.reservation
+                .grow(missing.next_multiple_of(BODY_STEP_BYTES).min(rest_of_pool).max(missing))?;
         }
         self.bytes = wanted;
         Ok(())

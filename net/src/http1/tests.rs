@@ -114,11 +114,14 @@ fn broken_gzip_is_told_in_the_known_words() {
 }
 
 #[test]
-fn a_body_that_cannot_grow_is_refused_and_gives_its_bytes_back() {
-    let compressed = gzip(&[b'y'; 5_000_000]);
-    let headers = format!("Content-Encoding: gzip\r\nContent-Length: {}\r\n", compressed.len());
-    let got = exchange(3, 2 << 20, 100 << 20, &post(&headers, &compressed));
-    assert!(got.starts_with("HTTP/1.1 503 "), "{got}");
+fn a_body_larger_than_the_pool_is_too_large_and_one_that_just_fits_is_not() {
+    let pool_bytes = (2 << 20) + 5;
+    for (length, status) in [(pool_bytes, 200), (pool_bytes + 1, 413)] {
+        let compressed = gzip(&vec![b'y'; length]);
+        let headers = format!("Content-Encoding: gzip\r\nContent-Length: {}\r\n", compressed.len());
+        let got = exchange(3, pool_bytes as u64, 100 << 20, &post(&headers, &compressed));
+        assert!(got.starts_with(&format!("HTTP/1.1 {status} ")), "{got}");
+    }
 }
 
 #[test]

@@ -55,14 +55,18 @@ impl<B: Backend> OpenTsdbInput<B> {
         if lacks_length(&parts) {
             return Err((StatusCode::LENGTH_REQUIRED, "Length Required\n"));
         }
-        let too_large = (StatusCode::PAYLOAD_TOO_LARGE, "Request Entity Too Large\n");
-        let busy = (StatusCode::SERVICE_UNAVAILABLE, "no room for the body now\n");
-        let first = RequestBody::first_reservation(&parts.headers, BODY_BYTES_MAX).map_err(|_| too_large)?;
-        let room = self.bodies.try_reserve(first).map_err(|_| busy)?;
-        let collected = body.collect(Encoding::of(&parts.headers), BODY_BYTES_MAX, room).await;
-        let body = collected.map_err(|error| match error {
-            tidemark_net::Error::PoolFull { .. } => busy,
-            tidemark_net::Error::TooLarge { .. } => too_large,
+        let collected = async {
+            let first = RequestBody::first_reservation(&parts.headers, BODY_BYTES_MAX)?;
+            let room = self.bodies.try_reserve(first)?;
+            body.collect(Encoding::of(&parts.headers), BODY_BYTES_MAX, room).await
+        };
+        let body = collected.await.map_err(|error| match error {
+            tidemark_net::Error::PoolFull { .. } => {
+                (StatusCode::SERVICE_UNAVAILABLE, "no room for the body now\n")
+            }
+            tidemark_net::Error::TooLarge { .. } => {
+                (StatusCode::PAYLOAD_TOO_LARGE, "Request Entity Too Large\n")
+            }
             _ => (StatusCode::BAD_REQUEST, "could not read the body\n"),
         })?;
         let text =

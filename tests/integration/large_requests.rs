@@ -1,0 +1,43 @@
+//! A large request is served if it fits, and gets a final error if it never can.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use crate::support::{Client, Node, free_port};
+
+/// Leaves 16 MiB for request bodies.
+const SMALL: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
+
+#[test]
+fn a_body_that_can_never_fit_gets_413() {
+    let port = free_port();
+    let node =
+        Node::start(&format!("{SMALL}[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\""));
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let body = vec![b'#'; 20 << 20];
+    assert_eq!(client.request("POST", "/write?db=db", &[], &body).status, 413);
+    let opentsdb = Client { address: format!("127.0.0.1:{port}") };
+    assert_eq!(opentsdb.request("POST", "/api/put", &[], &body).status, 413);
+
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(&body).unwrap();
+    let headers = [("Content-Encoding", "gzip")];
+    assert_eq!(
+        client.request("POST", "/api/v2/write?bucket=db", &headers, &gzip.finish().unwrap()).status,
+        413
+    );
+
+    // Decoding takes twice the size, which fits only without the compressed bytes beside it.
+    let snappy = snap::raw::Encoder::new().compress_vec(&body[..8 << 20]).unwrap();
+    assert_eq!(client.request("POST", "/api/v1/prom/write?db=db", &[], &snappy).status, 413);
+
+    let mut stream = TcpStream::connect(&client.address).unwrap();
+    let head = "POST /write?db=db HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";
+    write!(stream, "{head}{:x}\r\n", body.len()).unwrap();
+    // The server may stop reading before the end.
+    let _ = stream.write_all(&body);
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 413");
+}
