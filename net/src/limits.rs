@@ -9,6 +9,12 @@ pub const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// Headers of one request; a request line with a long query fits beside them in the read buffer.
 pub const HEADERS_MAX: usize = 100;
 
+/// Bytes of a request line that hyper gets. It rejects a URL of more than 65,534 bytes.
+pub const REQUEST_LINE_BYTES_MAX: usize = 60 << 10;
+
+/// Bytes of a query string beyond [`REQUEST_LINE_BYTES_MAX`]. InfluxDB accepts a head of 1 MiB.
+pub const QUERY_OVERFLOW_BYTES_MAX: usize = 1 << 20;
+
 /// A body of unknown length reserves memory in steps of this many bytes.
 pub const BODY_STEP_BYTES: u64 = 1 << 20;
 

@@ -98,11 +98,13 @@ fn form(parameters: &Parameters) -> String {
 
 /// A parameter's value as it may be logged.
 fn shown(name: &str, value: &str) -> String {
-    match name {
+    let mut shown = match name {
         "p" => "[REDACTED]".to_owned(),
         "q" => redact(value),
         _ => value.to_owned(),
-    }
+    };
+    truncate(&mut shown);
+    shown
 }
 
 /// Path and parameters, passwords taken out.
@@ -113,7 +115,17 @@ fn target(path: &str, parameters: &Parameters) -> String {
         let _ = write!(text, "{separator}{}={}", encode(name), encode(&shown(name, value)));
         separator = '&';
     }
+    truncate(&mut text);
     text
+}
+
+/// Cuts a long URL or value, so that the queue of log lines stays small.
+fn truncate(text: &mut String) {
+    const BYTES_MAX: usize = 64 << 10;
+    if text.len() > BYTES_MAX {
+        text.truncate(text.floor_char_boundary(BYTES_MAX));
+        text.push_str("...");
+    }
 }
 
 /// Takes passwords out of a statement: `WITH PASSWORD '…'` and `SET PASSWORD FOR … = '…'`.

@@ -27,7 +27,7 @@ use std::rc::Rc;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response};
-use tidemark_net::http1::{Answer, Connections, RequestBody};
+use tidemark_net::http1::{self, Answer, Connections, RequestBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::{BoxStream, Peer};
 
@@ -54,7 +54,7 @@ pub struct Http {
     pub cores: Cores,
     pub config: Rc<Config>,
     pub connections: Connections,
-    /// Bytes of request bodies.
+    /// Bytes of request bodies and long URLs.
     pub bodies: Pool,
     pub access_log: Option<AccessLog>,
     /// Headers the configuration adds to every answer.
@@ -194,6 +194,7 @@ impl Http {
         let started_ns = cores.runtime().wall_ns();
         let writer = Rc::new(Writer::new(Owners::new(cores.clone(), config.engine.slices)));
         cores.runtime().spawn(Priority::Background, writer.rejects.look_through(cores.clone()));
+        let bodies = Pool::new(body_bytes_max);
         Self {
             executor: Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max),
             writer,
@@ -202,11 +203,11 @@ impl Http {
             credentials: Rc::default(),
             requests: request_track::RequestTrack::default(),
             watch: rejects::Watch::default(),
-            connections: Connections::new({
+            connections: Connections::new(bodies.clone(), {
                 let runtime = cores.runtime().clone();
                 move || runtime.monotonic_ms()
             }),
-            bodies: Pool::new(body_bytes_max),
+            bodies,
             cores,
             config,
             access_log,
@@ -241,7 +242,10 @@ impl Http {
 
         let (parts, body) = request.into_parts();
         let request_id = reply::request_id(&parts.headers, runtime);
-        let parameters = Parameters::parse(parts.uri.query().unwrap_or_default());
+        let (parameters, malformed) = match self.parse_parameters(http1::query(&parts).as_bytes()).await {
+            Ok(parameters) => (parameters, None),
+            Err(error) => (Parameters::default(), Some(error)),
+        };
         let head = Head { parts, parameters, peer, request_id, form: OnceCell::new() };
 
         if let path @ ("/write" | "/query" | "/api/v2/write" | "/api/v1/prom/write" | "/api/v1/prom/read") =
@@ -253,14 +257,14 @@ impl Http {
             };
             self.requests.note(who, path.ends_with("/write"));
         }
-        let mut reply = match route(&head.parts, self.config.http.console_enabled) {
-            _ if lacks_host(&head.parts) => reply::whole(400, reply::TEXT, NO_HOST),
-            Ok(route) => self
-                .handle(route, &head, body)
-                .await
-                .unwrap_or_else(|error| reply::error(&error, &self.config.http.realm, head.format())),
-            Err(refusal) => refusal,
+        let handled = match (route(&head.parts, self.config.http.console_enabled), malformed) {
+            _ if lacks_host(&head.parts) => Ok(reply::whole(400, reply::TEXT, NO_HOST)),
+            (Err(refusal), _) => Ok(refusal),
+            (Ok(_), Some(error)) => Err(error),
+            (Ok(route), None) => self.handle(route, &head, body).await,
         };
+        let mut reply =
+            handled.unwrap_or_else(|error| reply::error(&error, &self.config.http.realm, head.format()));
         self.finish(&head, &mut reply);
 
         let took_ns = runtime.monotonic_ns() - started_ns;

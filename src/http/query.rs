@@ -44,6 +44,9 @@ pub(super) const PARSED_HERE_MAX: usize = 32 << 10;
 /// a row kept writes waiting for turns three times as long until a request had worked enough by itself, a third of a second.
 const SHORT_STATEMENTS_MAX: usize = 16;
 
+/// Parameters of a long URL or form. An empty one takes 48 bytes of memory, which no pool accounts for.
+const PARAMETERS_MAX: usize = 10_000;
+
 const TOO_MANY_LONG: &str = "too many long queries at once";
 
 type Bound = crate::influxql::Parameters;
@@ -191,6 +194,20 @@ impl Http {
         }
     }
 
+    /// Parses a query string or a form. A long one goes to the helper thread, as a copy; the caller holds the
+    /// original's reservation meanwhile.
+    pub(super) async fn parse_parameters(&self, text: &[u8]) -> Result<Parameters, ApiError> {
+        if text.len() <= PARSED_HERE_MAX {
+            return Ok(Parameters::parse(&String::from_utf8_lossy(text)));
+        }
+        if memchr::memchr_iter(b'&', text).nth(PARAMETERS_MAX).is_some() {
+            return Err(ApiError::bad_request(format!("more than {PARAMETERS_MAX} parameters")));
+        }
+        let text = text.to_vec();
+        let parse = move || Parameters::parse(&String::from_utf8_lossy(&text));
+        self.cores.runtime().offload(parse).await.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))
+    }
+
     /// The parameters of a form; `None` when the body is none.
     pub(super) async fn form(&self, head: &Head, body: RequestBody) -> Result<Option<Parameters>, ApiError> {
         let content_type = head.header(CONTENT_TYPE);
@@ -198,14 +215,7 @@ impl Http {
         match kind.as_str() {
             "application/x-www-form-urlencoded" => {
                 let body = self.body(head, body).await?;
-                if body.len() <= PARSED_HERE_MAX {
-                    return Ok(Some(Parameters::parse(&String::from_utf8_lossy(&body))));
-                }
-                // The copy is as large as the body, whose place in the pool is held meanwhile.
-                let bytes = body.to_vec();
-                let parse = move || Parameters::parse(&String::from_utf8_lossy(&bytes));
-                let parsed = self.cores.runtime().offload(parse).await;
-                parsed.map(Some).ok_or_else(|| ApiError::overload(TOO_MANY_LONG))
+                self.parse_parameters(&body).await.map(Some)
             }
             "multipart/form-data" => {
                 let boundary = content_type.split("boundary=").nth(1).unwrap_or_default().trim_matches('"');

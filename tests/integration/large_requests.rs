@@ -41,3 +41,20 @@ fn a_body_that_can_never_fit_gets_413() {
     stream.read_exact(&mut status).unwrap();
     assert_eq!(&status, b"HTTP/1.1 413");
 }
+
+#[test]
+fn a_url_may_have_a_mebibyte() {
+    let node = Node::start(SMALL);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    client.write("db=db", "m,host=last v=7 1");
+    let get = |padding: String| {
+        client.request("GET", &format!("/query?q=SELECT+v+FROM+m{padding}WHERE+host='last'&db=db"), &[], b"")
+    };
+    for bytes in [70_000, 1 << 20] {
+        let reply = get("+".repeat(bytes));
+        assert!(reply.status == 200 && reply.body.contains(",7]]"), "{bytes}: {reply:?}");
+    }
+    assert_eq!(get("+".repeat(2 << 20)).status, 414);
+    assert_eq!(get("&a".repeat(100_000)).body.trim_end(), r#"{"error":"more than 10000 parameters"}"#);
+}

@@ -2,37 +2,127 @@
 //! percent-encoded, and `#`, which cuts nothing off on this side. InfluxDB takes them, hyper does not.
 //!
 //! They are encoded on their way to hyper, in the first line of a request only.
+//!
+//! hyper also limits a URL to 64 KiB, and InfluxDB does not. The rest of a longer query string bypasses hyper as an
+//! [`Overflow`], and [`query`] returns the whole of it.
+
+use http::Request;
+use http::request::Parts;
+
+use crate::error::{Error, Result};
+use crate::limits::{QUERY_OVERFLOW_BYTES_MAX, REQUEST_LINE_BYTES_MAX};
+use crate::pool::{Pool, Reservation};
+
+/// Returns a request's whole query string, of which its `Uri` may hold only the start.
+pub fn query(parts: &Parts) -> &str {
+    match parts.extensions.get::<LongQuery>() {
+        Some(LongQuery(query)) => query,
+        None => parts.uri.query().unwrap_or_default(),
+    }
+}
+
+#[derive(Clone)]
+struct LongQuery(String);
+
+/// The end of a query string that is too long for hyper.
+pub(super) struct Overflow {
+    encoded: Vec<u8>,
+    /// Its length as sent.
+    bytes: usize,
+    reservation: Reservation,
+}
+
+impl Overflow {
+    /// Copies of the query string that exist at a time: this one, and the one that the handler decodes.
+    const COPIES: u64 = 2;
+
+    fn push(&mut self, bytes: &[u8]) -> Result<()> {
+        self.bytes += bytes.len();
+        if self.bytes > QUERY_OVERFLOW_BYTES_MAX {
+            return Err(Error::TooLarge { bytes_max: QUERY_OVERFLOW_BYTES_MAX as u64 });
+        }
+        let before = self.encoded.len();
+        bytes.iter().for_each(|byte| put_encoded(&mut self.encoded, *byte));
+        self.reservation.grow(Self::COPIES * (self.encoded.len() - before) as u64)
+    }
+
+    /// Completes the request's query string. Keep the returned reservation until the request has ended.
+    pub fn attach<B>(self, request: &mut Request<B>) -> Reservation {
+        let start = request.uri().query().unwrap_or_default();
+        let query = [start, &String::from_utf8_lossy(&self.encoded)].concat();
+        request.extensions_mut().insert(LongQuery(query));
+        self.reservation
+    }
+}
 
 /// What is known of the request line that comes in.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct RequestLine {
-    /// Its end has not come.
-    is_open: bool,
+    /// The part that the next byte belongs to. `None` between request lines.
+    part: Option<Part>,
+    /// Bytes of this line that hyper got.
+    passed: usize,
+    /// After an error, the rest of the query string is discarded.
+    overflow: Option<Result<Overflow>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Method,
+    Path,
+    Query,
+    Version,
 }
 
 impl RequestLine {
-    /// Looks at the next bytes, which may be the first of a request. What is to be read instead of them, when that is
-    /// something else.
-    pub fn encoded(&mut self, bytes: &[u8], may_begin: bool) -> Option<Vec<u8>> {
-        let is_in_line = self.is_open || may_begin && begins_request(bytes);
-        if !is_in_line {
-            return None;
-        }
-        let end = bytes.iter().position(|byte| *byte == b'\n');
-        self.is_open = end.is_none();
-        let (line, rest) = bytes.split_at(end.unwrap_or(bytes.len()));
-        if !line.iter().any(|byte| is_strange(*byte)) {
-            return None;
-        }
-        let mut encoded = Vec::with_capacity(bytes.len() + 64);
-        for byte in line {
-            match is_strange(*byte) {
-                true => encoded.extend_from_slice(&percent(*byte)),
-                false => encoded.push(*byte),
+    /// Looks at the next bytes, which may be the first of a request. Returns what hyper should read instead, if
+    /// that differs; it may be nothing. An overflow is reserved from `pool`.
+    pub fn encoded(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
+        if self.part.is_none() {
+            if !may_begin || !begins_request(bytes) {
+                return None;
             }
+            let end = bytes.iter().take(REQUEST_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
+            if end.is_some_and(|end| !bytes[..end].iter().any(|byte| is_strange(*byte))) {
+                return None;
+            }
+            (self.part, self.passed) = (Some(Part::Method), 0);
         }
+        let (mut encoded, mut rest) = (Vec::new(), bytes);
+        while let Some(part) = self.part {
+            if part == Part::Query && self.passed + encoded.len() >= REQUEST_LINE_BYTES_MAX {
+                let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
+                self.divert(&rest[..end], pool);
+                rest = &rest[end..];
+            }
+            let Some((&byte, after)) = rest.split_first() else { break };
+            put_encoded(&mut encoded, byte);
+            rest = after;
+            self.part = match (part, byte) {
+                (_, b'\n') => None,
+                (Part::Method, b' ') => Some(Part::Path),
+                (Part::Path, b'?') => Some(Part::Query),
+                (Part::Path | Part::Query, _) if byte.is_ascii_whitespace() => Some(Part::Version),
+                _ => Some(part),
+            };
+        }
+        self.passed += encoded.len();
         encoded.extend_from_slice(rest);
         Some(encoded)
+    }
+
+    /// Returns the overflow of the request that hyper has just parsed.
+    pub fn take_overflow(&mut self) -> Option<Result<Overflow>> {
+        self.overflow.take()
+    }
+
+    fn divert(&mut self, bytes: &[u8], pool: &Pool) {
+        let new = || Ok(Overflow { encoded: Vec::new(), bytes: 0, reservation: pool.empty() });
+        if let Ok(overflow) = self.overflow.get_or_insert_with(new)
+            && let Err(error) = overflow.push(bytes)
+        {
+            self.overflow = Some(Err(error));
+        }
     }
 }
 
@@ -49,9 +139,12 @@ fn is_strange(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | 0x80..)
 }
 
-fn percent(byte: u8) -> [u8; 3] {
+fn put_encoded(out: &mut Vec<u8>, byte: u8) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    [b'%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]
+    match is_strange(byte) {
+        true => out.extend([b'%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]),
+        false => out.push(byte),
+    }
 }
 
 #[cfg(test)]
@@ -63,7 +156,7 @@ mod tests {
         let mut line = RequestLine::default();
         let mut got = Vec::new();
         for (at, read) in reads.iter().enumerate() {
-            let encoded = line.encoded(read.as_bytes(), at == 0);
+            let encoded = line.encoded(read.as_bytes(), at == 0, &Pool::new(0));
             got.extend(encoded.unwrap_or_else(|| read.as_bytes().to_vec()));
         }
         assert_eq!(String::from_utf8(got).unwrap(), want);

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use super::Connection;
-use super::address::RequestLine;
+use super::address::{Overflow, RequestLine};
 use super::hangup::{PROBE, Step};
 use crate::socket::Stream;
 
@@ -55,6 +55,11 @@ impl<S: Stream> HyperIo<S> {
 
     pub(super) fn into_stream(self) -> S {
         self.stream
+    }
+
+    /// See [`RequestLine::take_overflow`].
+    pub(super) fn take_overflow(&mut self) -> Option<crate::Result<Overflow>> {
+        self.request_line.take_overflow()
     }
 
     /// Finds out whether the client of a cancellable request is gone, and wakes the task if so. Call it after
@@ -128,7 +133,7 @@ impl<S: Stream> HyperIo<S> {
     /// Notes what was read; what hyper is to read instead, if that is something else.
     fn note(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let connection = self.connection.as_ref()?;
-        let encoded = self.request_line.encoded(read, connection.awaits_request());
+        let encoded = self.request_line.encoded(read, connection.awaits_request(), &connection.table.pool);
         connection.note_read(read.len());
         encoded
     }
@@ -182,7 +187,12 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
         assert!(count <= most, "BUG: a stream read more than the buffer holds");
         // SAFETY: `count` bytes were set, by the stream, or by the kernel as `read_now` promises.
         let read = unsafe { &*(std::ptr::from_ref(&memory[..count]) as *const [u8]) };
-        if let Some(encoded) = self.note(read) {
+        if let Some(encoded) = self.note(read).filter(|_| count > 0) {
+            if encoded.is_empty() {
+                // All of it was diverted, and hyper would take an empty read for the end of the input.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             self.held = encoded.into();
             count = self.give_held(memory);
         }

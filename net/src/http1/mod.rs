@@ -28,18 +28,20 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use futures_lite::{AsyncRead, AsyncReadExt};
-use http::header::{CONNECTION, EXPECT};
-use http::{HeaderValue, Request, Response};
+use http::header::{CONNECTION, EXPECT, RETRY_AFTER};
+use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 
+pub use address::query;
 pub use answer::{Answer, ChunkSender, answer_length};
 pub use body::{Body, Encoding, Pieces, RequestBody, content_length, lacks_length};
 pub use hangup::Cancellation;
 
 use crate::error::{Error, Result};
 use crate::limits;
+use crate::pool::Pool;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
 
@@ -50,6 +52,8 @@ pub struct Connections(Rc<Table>);
 struct Table {
     /// Tells the time in milliseconds.
     clock: Box<dyn Fn() -> u64>,
+    /// Accounts for the memory of long URLs.
+    pool: Pool,
     next: Cell<u64>,
     open: RefCell<HashMap<u64, Rc<Connection>>>,
     stats: Cell<Stats>,
@@ -94,10 +98,10 @@ enum Verdict {
 }
 
 impl Connections {
-    /// None yet; `clock` tells the time in milliseconds.
-    pub fn new(clock: impl Fn() -> u64 + 'static) -> Self {
+    /// None yet; `clock` tells the time in milliseconds. Long URLs are reserved from `pool`.
+    pub fn new(pool: Pool, clock: impl Fn() -> u64 + 'static) -> Self {
         let (next, open, stats, is_stopping) = Default::default();
-        Self(Rc::new(Table { clock: Box::new(clock), next, open, stats, is_stopping }))
+        Self(Rc::new(Table { clock: Box::new(clock), pool, next, open, stats, is_stopping }))
     }
 
     pub fn open_count(&self) -> usize {
@@ -151,16 +155,23 @@ impl Connections {
         let service = service_fn(|request: Request<Incoming>| {
             let active = Active::new(connection);
             let waits = request.headers().contains_key(EXPECT);
-            let request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
-            // It has kilobytes, and hyper moves what it is given several times.
-            let answer = Box::pin(handler(peer, request));
+            let mut request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
+            let overflow = io.borrow_mut().take_overflow().transpose();
+            let handling = overflow.map(|overflow| {
+                let reservation = overflow.map(|overflow| overflow.attach(&mut request));
+                // It has kilobytes, and hyper moves what it is given several times.
+                (Box::pin(handler(peer, request)), reservation)
+            });
             async move {
                 // Nobody receives the response to a cancelled request. It only lets hyper go on to the next one.
                 let cancelled = poll_fn(|_| match active.is_cancelled() {
                     true => Poll::Ready(Response::new(Answer::empty())),
                     false => Poll::Pending,
                 });
-                let mut answer = futures_lite::future::or(answer, cancelled).await;
+                let mut answer = match handling {
+                    Ok((answer, _reservation)) => futures_lite::future::or(answer, cancelled).await,
+                    Err(error) => reject_url(&error),
+                };
                 if !connection.skip_rest(waits).await {
                     answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
@@ -202,6 +213,20 @@ impl Connections {
         }
         ended
     }
+}
+
+/// Returns the response to a URL that is too long, or that finds the pool full.
+fn reject_url(error: &Error) -> Response<Answer> {
+    let (status, text) = match error {
+        Error::PoolFull { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no memory for a long URL now\n"),
+        _ => (StatusCode::URI_TOO_LONG, "the URL is too long: send the parameters in the body of a POST\n"),
+    };
+    let mut response = Response::new(Answer::whole(text));
+    *response.status_mut() = status;
+    if status.is_server_error() {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(1));
+    }
+    response
 }
 
 impl Table {

@@ -8,7 +8,6 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response, StatusCode};
 
 use super::*;
-use crate::pool::Pool;
 use crate::socket::sim::{Faults, pair};
 
 /// Answers with the length of the body and its first bytes, or the error.
@@ -41,7 +40,7 @@ async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Resp
 fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String {
     block_on(async {
         let (mut client, server) = pair(seed, Faults { piece_bytes_max: 4096, ..Faults::default() });
-        let connections = Connections::new(|| 0);
+        let connections = Connections::new(Pool::new(0), || 0);
         let pool = Pool::new(pool_bytes);
         let serve = connections.serve(server, |_, request| echo(pool.clone(), bytes_max, request));
         let mut got = Vec::new();
@@ -153,7 +152,7 @@ fn a_refused_body_is_out_of_the_way_of_the_next_request() {
     for seed in 0..20 {
         block_on(async {
             let (mut client, server) = pair(seed, Faults::default());
-            let connections = Connections::new(|| 0);
+            let connections = Connections::new(Pool::new(0), || 0);
             let talk = async {
                 let lengths = [5, limits::BODY_REST_BYTES_MAX as usize];
                 for length in lengths {
@@ -181,7 +180,7 @@ fn the_answer_to_a_long_refused_body_says_that_the_connection_closes_and_can_be_
     ] {
         block_on(async {
             let (mut client, server) = pair(3, Faults::default());
-            let connections = Connections::new(|| 0);
+            let connections = Connections::new(Pool::new(0), || 0);
             let talk = async {
                 client.write_all(format!("POST / HTTP/1.1\r\nHost: x\r\n{head}").as_bytes()).await.unwrap();
                 // All of it is taken, though nobody reads the answer meanwhile.
@@ -203,7 +202,7 @@ fn who_waits_in_the_middle_of_a_refused_body_gets_the_answer() {
         let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
-        let connections = Connections::new(move || clock.get());
+        let connections = Connections::new(Pool::new(0), move || clock.get());
         let talk = async {
             client
                 .write_all(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n")
@@ -227,7 +226,7 @@ fn a_refused_body_that_does_not_end_is_taken_for_a_while_only() {
         let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
-        let connections = Connections::new(move || clock.get());
+        let connections = Connections::new(Pool::new(0), move || clock.get());
         let talk = async {
             client
                 .write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\nx")
@@ -254,7 +253,7 @@ fn an_address_may_have_characters_that_should_be_encoded() {
     for seed in 0..20 {
         block_on(async {
             let (mut client, server) = pair(seed, Faults { piece_bytes_max: 9, ..Faults::default() });
-            let connections = Connections::new(|| 0);
+            let connections = Connections::new(Pool::new(0), || 0);
             let serve = connections.serve(server, |_, request| async move {
                 Response::new(Answer::whole(request.uri().query().unwrap_or_default().to_owned()))
             });
@@ -274,6 +273,46 @@ fn an_address_may_have_characters_that_should_be_encoded() {
             zip(serve, talk).await.0.unwrap();
             let got = String::from_utf8(got).unwrap();
             assert!(got.ends_with("q=%22%C3%A9%22%3C1%3E%23x"), "seed {seed}: {got}");
+        });
+    }
+}
+
+#[test]
+fn a_long_query_string_arrives_whole_and_is_accounted_for() {
+    let edge = limits::REQUEST_LINE_BYTES_MAX - "GET /?".len();
+    let too_long = edge + limits::QUERY_OVERFLOW_BYTES_MAX + 1;
+    for (sent, pool_bytes, status) in [
+        ("a".repeat(edge - 1), 0, 200),
+        ("a".repeat(edge), 0, 200),
+        ("a".repeat(edge + 1), 8 << 20, 200),
+        ("é".repeat(50_000), 8 << 20, 200),
+        ("a".repeat(too_long - 1), 8 << 20, 200),
+        ("a".repeat(too_long), 8 << 20, 414),
+        ("a".repeat(200_000), 100_000, 414),
+        ("a".repeat(200_000), 0, 414),
+    ] {
+        block_on(async {
+            let (mut client, server) = pair(1, Faults::default());
+            let pool = Pool::new(pool_bytes);
+            let connections = Connections::new(pool.clone(), || 0);
+            let (pool, wanted) = (&pool, &sent.replace('é', "%C3%A9"));
+            let serve = connections.serve(server, |_, request| async move {
+                assert!(query(&request.into_parts().0) == wanted);
+                assert_eq!(pool.used() > 0, wanted.len() > edge);
+                Response::new(Answer::empty())
+            });
+            let mut got = String::new();
+            let talk = async {
+                client
+                    .write_all(format!("GET /?{sent} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())
+                    .await
+                    .unwrap();
+                client.close().await.unwrap();
+                client.read_to_string(&mut got).await.unwrap();
+            };
+            zip(serve, talk).await.0.unwrap();
+            assert!(got.starts_with(&format!("HTTP/1.1 {status} ")), "{} bytes: {got}", sent.len());
+            assert_eq!(pool.used(), 0);
         });
     }
 }
@@ -305,7 +344,7 @@ fn silence_ends_a_connection_in_each_phase() {
             let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
             let now_ms = Rc::new(Cell::new(0));
             let clock = Rc::clone(&now_ms);
-            let connections = Connections::new(move || clock.get());
+            let connections = Connections::new(Pool::new(0), move || clock.get());
             let pool = Pool::new(1 << 20);
             let serve = connections.serve(server, |_, request| echo(pool.clone(), 1 << 20, request));
             let ticks = async {
@@ -334,7 +373,7 @@ fn a_connection_that_came_long_after_the_last_tick_was_not_silent_before() {
         let (_client, server) = pair(1, Faults::default());
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
-        let connections = Connections::new(move || clock.get());
+        let connections = Connections::new(Pool::new(0), move || clock.get());
         connections.tick();
         now_ms.set(60_000);
         let pool = Rc::new(Pool::new(1));
@@ -355,7 +394,7 @@ fn a_connection_that_came_long_after_the_last_tick_was_not_silent_before() {
 fn finishing_closes_an_idle_connection() {
     block_on(async {
         let (_client, server) = pair(1, Faults::default());
-        let connections = Connections::new(|| 0);
+        let connections = Connections::new(Pool::new(0), || 0);
         let pool = Rc::new(Pool::new(1));
         let serve = connections.serve(server, |_, request| echo((*pool).clone(), 1, request));
         let (served, ()) = zip(serve, async {

@@ -19,7 +19,7 @@ pub fn http1(bytes: &[u8]) {
     let pool = Pool::new(POOL_BYTES);
     block_on(async {
         let (mut client, server) = pair(1, Faults { piece_bytes_max: 512, ..Faults::default() });
-        let connections = Connections::new(|| 0);
+        let connections = Connections::new(pool.clone(), || 0);
         let serve = connections.serve(server, |_, request| read_body(pool.clone(), request));
         let talk = async {
             let reading = async {
