@@ -1,9 +1,10 @@
 //! Continuous queries: each computes its windows as they end, and again when points came into them late.
 //!
-//! One per node, on core 0. A round, every `run-interval`:
+//! They run on core 0 of the leader. A round, every `run-interval`:
 //!
 //! 1. which queries are due, and over which windows ([`schedule`])
-//! 2. every core gets the watches that hold from now on, and tells of late points met by the former ones
+//! 2. every core of every node gets the watches that hold from now on, and tells of late points met by the former
+//!    ones ([`other_nodes`])
 //! 3. the due queries run, newest windows first, a bounded number at a time; a due query takes the windows of its late
 //!    points along, and what failed before
 //! 4. how far each has come goes into the catalogue, so that a restart goes on from there
@@ -11,6 +12,7 @@
 //! What a kill takes along: late points of the round that was not noted yet, and those that come in the moments before
 //! the first round after the start. Nothing of regular windows.
 
+mod other_nodes;
 pub mod schedule;
 
 use std::collections::BTreeMap;
@@ -24,8 +26,9 @@ use crate::meta::{Command, ContinuousQueryRun, Data};
 use crate::query::result::{Cell, Collected};
 use crate::runtime::Priority;
 use crate::statement::executor::{Asked, Executor};
-use crate::write::late::Ranges;
+use crate::write::late::{self, Ranges};
 use crate::write::{Consistency, Owners, WriteRequest, Writer};
+use other_nodes::OtherNodes;
 use schedule::Definition;
 
 /// Windows one statement computes: a long catch-up neither fills the query pool nor keeps others waiting.
@@ -98,8 +101,9 @@ pub struct Service {
     progress: BTreeMap<Key, Progress>,
     /// By key: the text, and what was read from it.
     definitions: BTreeMap<Key, (String, Definition)>,
-    /// Whose watch each number is, as the cores were last told.
-    watched: Vec<Key>,
+    /// Some core may hold watches, possibly those of a former leader.
+    is_watching: bool,
+    other_nodes: OtherNodes,
     /// When the last round by itself was, if there was one: what is new now came into being after it.
     rounded_at: Option<i64>,
 }
@@ -128,7 +132,8 @@ impl Service {
             executor,
             writer,
             settings,
-            watched: Vec::new(),
+            is_watching: true,
+            other_nodes: OtherNodes::default(),
             rounded_at: None,
         }
     }
@@ -165,7 +170,7 @@ impl Service {
         data.databases.iter().all(|database| database.continuous_queries.is_empty())
             && self.progress.is_empty()
             && self.definitions.is_empty()
-            && self.watched.is_empty()
+            && !self.is_watching
     }
 
     /// What was asked for, or a round.
@@ -211,10 +216,10 @@ impl Service {
         let data = self.cores.view().current();
         let before = self.progress.clone();
         let jobs = self.jobs(&data, now);
-        if jobs.is_empty() && self.watched.is_empty() {
+        if jobs.is_empty() && !self.is_watching {
             return;
         }
-        self.exchange_late(&jobs).await;
+        self.exchange_late(&data, &jobs).await;
         for job in &jobs {
             if job.is_due || self.progress[&job.key].goes_on {
                 self.work(job, now).await;
@@ -272,37 +277,31 @@ impl Service {
     }
 
     /// Step 2.
-    async fn exchange_late(&mut self, jobs: &[Job]) {
+    async fn exchange_late(&mut self, data: &Data, jobs: &[Job]) {
         let mut watches = Vec::new();
-        let mut watched = Vec::new();
         for job in jobs {
             let Some(last_run) = self.progress[&job.key].last_run else { continue };
             for source in job.definition.sources() {
                 watches.push(LateWatch {
-                    number: watched.len() as u32,
+                    number: watch_number(&job.key),
                     database: source.database,
                     retention_policy: source.retention_policy,
                     measurement: source.measurement,
                     before: job.definition.settled_before(last_run),
                     grain: job.definition.interval(),
                 });
-                watched.push(job.key.clone());
             }
         }
-        let former = std::mem::replace(&mut self.watched, watched);
-        for core in 0..self.cores.count() {
-            let marks = match self.cores.exchange_late(core, watches.clone()).await {
-                Ok(marks) => marks,
-                Err(error) => {
-                    tracing::warn!(core, %error, "late points of a core are not known");
-                    continue;
-                }
-            };
-            for mark in marks {
-                let Some(key) = former.get(mark.number as usize) else { continue };
-                let Some(progress) = self.progress.get_mut(key) else { continue };
-                mark.ranges.iter().for_each(|range| progress.due_again.add(*range));
-            }
+        self.is_watching = !watches.is_empty();
+        let mut marks = late::exchange_on_all_cores(&self.cores, &watches).await;
+        if let Some(nodes) = self.executor.nodes() {
+            let members: Vec<_> = data.nodes.iter().map(|node| node.id).collect();
+            marks.extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
+        }
+        for (key, progress) in &mut self.progress {
+            let number = watch_number(key);
+            let ranges = marks.iter().filter(|mark| mark.number == number).flat_map(|mark| &mark.ranges);
+            ranges.for_each(|range| progress.due_again.add(*range));
         }
     }
 
@@ -417,6 +416,12 @@ impl Service {
             tracing::warn!(%error, "how far continuous queries have come is not noted");
         }
     }
+}
+
+/// Returns the number of a query's watches. It is the same in every round and on every leader, so that a mark can
+/// be understood however late it arrives. A collision only causes needless recomputation.
+fn watch_number((database, name): &Key) -> u32 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }
 
 /// Whether a query means something else every time it is read.

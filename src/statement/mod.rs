@@ -15,7 +15,7 @@ pub mod normalise;
 pub mod password;
 pub mod privilege;
 pub mod report;
-mod running;
+pub(crate) mod running;
 mod statistics;
 mod user;
 

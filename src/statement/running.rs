@@ -12,11 +12,12 @@ use tidemark_engine::{Error, coded_enum};
 
 use super::report::{self, Topic};
 use crate::cluster::Call;
-use crate::cores::{Cores, KillOutcome, QueryInfo, Reject};
+use crate::cores::{Cores, KillOutcome, LateWatch, QueryInfo, Reject};
 use crate::meta::{Data, NodeInfo};
 use crate::query::error::{QueryError, Result};
 use crate::query::show::meta::{RunningNode, RunningQuery};
 use crate::query::source::peers::Peers;
+use crate::write::late;
 
 /// A node that does not tell by then what runs there is left out, and named.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -29,6 +30,8 @@ pub enum Question {
     Tell(Topic),
     /// For a database, or all.
     Rejects(String),
+    /// Replaces the node's watches for late points, and returns what the old ones recorded.
+    ExchangeLate(Vec<LateWatch>),
 }
 
 impl Coded for Question {
@@ -47,6 +50,10 @@ impl Coded for Question {
                 out.push(4);
                 database.put(out);
             }
+            Self::ExchangeLate(watches) => {
+                out.push(5);
+                watches.put(out);
+            }
         }
     }
 
@@ -56,6 +63,7 @@ impl Coded for Question {
             2 => Self::Kill(Coded::take(bytes)?),
             3 => Self::Tell(Coded::take(bytes)?),
             4 => Self::Rejects(Coded::take(bytes)?),
+            5 => Self::ExchangeLate(Coded::take(bytes)?),
             _ => return Err(Malformed("question about queries")),
         })
     }
@@ -91,6 +99,7 @@ pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     Some(match whole(body).ok()? {
         Question::List => bytes_of(&queries_here(cores).await.ok()),
         Question::Kill(id) => bytes_of(&kill_here(cores, id).await.ok()),
+        Question::ExchangeLate(watches) => bytes_of(&late::exchange_on_all_cores(cores, &watches).await),
         Question::Tell(topic) => report::here(cores, topic).await.into_bytes(),
         Question::Rejects(database) => bytes_of(&cores.rejects(database).await.ok()),
     })

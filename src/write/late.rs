@@ -7,8 +7,10 @@
 
 use std::cell::{Cell, RefCell};
 
+use tidemark_engine::coded_struct;
 use tidemark_engine::model::TimeRange;
 
+use crate::cores::Cores;
 use crate::cores::request::{LateMark, LateWatch};
 use crate::line_protocol::{Flow, Point, Refusal, Sink};
 
@@ -73,6 +75,21 @@ impl Ranges {
             self.0.remove(at + 1);
         }
     }
+}
+
+coded_struct!(LateWatch { number, database, retention_policy, measurement, before, grain });
+coded_struct!(LateMark { number, ranges });
+
+/// Gives every core of this node new watches, and returns what they recorded for the old ones.
+pub async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateMark> {
+    let mut marks = Vec::new();
+    for core in 0..cores.count() {
+        match cores.exchange_late(core, watches.to_vec()).await {
+            Ok(recorded) => marks.extend(recorded),
+            Err(error) => tracing::warn!(core, %error, "failed to collect the late points of a core"),
+        }
+    }
+    marks
 }
 
 /// The watches of one core, and what was noted for each.
@@ -148,8 +165,10 @@ impl Noting<'_> {
             if point.timestamp >= watch.before || last.contains(point.timestamp) {
                 continue;
             }
-            let start = point.timestamp - point.timestamp.rem_euclid(watch.grain);
-            *last = TimeRange::new(start, start.saturating_add(watch.grain));
+            // The watch may come from another node.
+            let grain = watch.grain.max(1);
+            let start = point.timestamp.saturating_sub(point.timestamp.rem_euclid(grain));
+            *last = TimeRange::new(start, start.saturating_add(grain));
             noted.add(*last);
         }
     }

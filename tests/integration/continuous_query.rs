@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Client, Node, wait_until};
+use crate::support::{Client, Node, free_port, wait_until};
 
 const SECOND: i64 = 1_000_000_000;
 const MINUTE: i64 = 60 * SECOND;
@@ -162,4 +162,25 @@ fn after_a_restart_they_run_though_nothing_changes_the_catalogue() {
         client.write("db=db", "m v=1");
         windows(&client, "n").iter().any(|(_, count)| *count > 1.0)
     });
+}
+
+#[test]
+fn late_points_are_recomputed_whichever_node_receives_them() {
+    let configuration = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"100ms\"\n";
+    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {});
+    let leader = start("");
+    let follower = start(&leader.bind_address);
+    let client = leader.client();
+    client.query("", "CREATE DATABASE db WITH REPLICATION 2");
+    client.query(
+        "",
+        "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1s) END",
+    );
+    for (node, minute) in [(&leader, 10), (&follower, 20)] {
+        // A point counts as late only once the node has its first watches.
+        wait_until("the late point's window is computed", || {
+            node.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
+            windows(&client, "n").contains(&(minute, 7.0))
+        });
+    }
 }
