@@ -27,6 +27,8 @@ pub enum WriteError {
         dropped: u64,
         written: u64,
     },
+    /// A batch exceeds a fixed limit. Smaller writes may succeed.
+    TooLarge(String),
     /// Not now, as for lack of room: the same write may succeed in a while.
     Busy(String),
     /// The node takes no writes until somebody acts, or it is closing.
@@ -68,6 +70,7 @@ impl WriteError {
     pub fn status(&self) -> u16 {
         match self {
             Self::DatabaseNotFound(_) => 404,
+            Self::TooLarge(_) => 413,
             Self::DatabaseRequired
             | Self::InvalidConsistency
             | Self::InvalidPrecision(_)
@@ -99,7 +102,7 @@ impl fmt::Display for WriteError {
             Self::InvalidPrecision(token) => {
                 write!(f, "invalid precision \"{token}\" (use n, u, ms, s, m or h)")
             }
-            Self::Unparsable(lines) => f.write_str(lines),
+            Self::Unparsable(text) | Self::TooLarge(text) => f.write_str(text),
             Self::Partial { reason, dropped, .. } => write!(f, "partial write: {reason} dropped={dropped}"),
             Self::Timeout => f.write_str("timeout"),
             Self::Busy(reason) | Self::Refused(reason) | Self::Unreached(reason) | Self::Failed(reason) => {
@@ -120,6 +123,7 @@ impl From<Error> for WriteError {
             Error::ReadOnly { .. } | Error::DiskFull { .. } | Error::Closed => {
                 Self::Refused(error.to_string())
             }
+            Error::Limit { .. } => Self::TooLarge(format!("{error}; send smaller batches")),
             Error::Cancelled => Self::Timeout,
             error => Self::Failed(error.to_string()),
         }
@@ -198,6 +202,8 @@ mod tests {
             DatabaseRequired | InvalidConsistency | InvalidPrecision(_) | Unparsable(_) | Partial { .. } => {
                 (false, false)
             }
+            // Only the `influxdb_v2` output can split a batch.
+            TooLarge(_) => (false, true),
             // These two are InfluxDB's responses. The `influxdb` output creates a missing database.
             DatabaseNotFound(_) => (true, false),
             RetentionPolicyNotFound(_) => (false, true),

@@ -43,6 +43,17 @@ fn a_body_that_can_never_fit_gets_413() {
 }
 
 #[test]
+fn a_batch_larger_than_the_write_pool_gets_413() {
+    let node = Node::start("[engine]\ncores = 1\n[data]\ncache-max-memory-size = \"1m\"\n");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let line = |time| format!("m s=\"{}\" {time}\n", "x".repeat(10_000));
+    let reply = client.write("db=db", &(0..200).map(line).collect::<String>());
+    assert_eq!(reply.status, 413, "{}", reply.body);
+    assert_eq!(client.write("db=db", &(0..50).map(line).collect::<String>()).status, 204);
+}
+
+#[test]
 fn a_url_may_have_a_mebibyte() {
     let node = Node::start(SMALL);
     let client = node.client();

@@ -160,6 +160,10 @@ impl<D: Disk> Store<D> {
     }
 
     fn reserve_room(&self, bytes: u64) -> Result<Reservation> {
+        let max = self.0.pools.write.max();
+        if bytes > max {
+            return Err(Error::Limit { name: "write pool".into(), wanted: bytes, max });
+        }
         if self.0.pools.index.is_full() {
             return Err(self.0.pools.index.refuse());
         }
