@@ -124,8 +124,8 @@ impl Reservation {
         self.pool.limit()
     }
 
-    /// Takes more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be too small, and
-    /// with [`Error::PoolFull`] if a later attempt may succeed.
+    /// Takes more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be too small,
+    /// and with [`Error::PoolFull`] if a later attempt may succeed.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
         if bytes > self.limit() - self.bytes {
             return Err(Error::TooLarge { bytes_max: self.limit() });

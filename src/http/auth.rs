@@ -34,8 +34,8 @@ struct Claims {
 }
 
 impl Claims {
-    /// Checks `exp` and `nbf` against `now`, in seconds. RFC 7519 allows fractions, which `jsonwebtoken` cannot
-    /// read with this build's `serde_json` features, and it ignores an `nbf` that it cannot read.
+    /// Checks `exp` and `nbf` against `now`, in seconds. RFC 7519 allows fractions, which `jsonwebtoken`
+    /// cannot read with this build's `serde_json` features, and it ignores an `nbf` that it cannot read.
     fn check_times(&self, now: f64) -> Result<(), &'static str> {
         let expires = self.exp.as_ref().and_then(serde_json::Value::as_f64);
         if now >= expires.ok_or("token expiration required")? {

@@ -1,6 +1,6 @@
-//! Protection against cross-site requests. A page of another website can make a browser send requests from inside
-//! its network, with the Basic credentials that it has cached. Such a page may query. It may run statements that
-//! change something only with valid credentials that it supplies itself.
+//! Protection against cross-site requests. A page of another website can make a browser send requests from
+//! inside its network, with the Basic credentials that it has cached. Such a page may query. It may run
+//! statements that change something only with valid credentials that it supplies itself.
 
 use http::header::{ACCEPT, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{HeaderMap, Method};
@@ -79,9 +79,9 @@ fn names_its_user(headers: &HeaderMap, parameters: &Parameters) -> bool {
 
 /// Returns whether a browser sent the request for another site, or may have.
 ///
-/// Browsers send `Sec-Fetch-Site` only over HTTPS and to the local machine. Elsewhere a POST has an `Origin`, but
-/// the GET of an image or a link has at most a `Referer`, which the page can suppress. A browser's GET with none of
-/// these therefore counts as cross-site.
+/// Browsers send `Sec-Fetch-Site` only over HTTPS and to the local machine. Elsewhere a POST has an `Origin`,
+/// but the GET of an image or a link has at most a `Referer`, which the page can suppress. A browser's GET
+/// with none of these therefore counts as cross-site.
 pub(super) fn is_from_another_site(method: &Method, headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     if headers.contains_key(CONSOLE) {

@@ -50,8 +50,8 @@ impl Parameters {
         self.get(name) == "true"
     }
 
-    /// Returns whether any value of a safeguard is true, in the URL or in the form. A value that is not a boolean
-    /// is an error, because ignoring it would silently leave the protection off.
+    /// Returns whether any value of a safeguard is true, in the URL or in the form. A value that is not a
+    /// boolean is an error, because ignoring it would silently leave the protection off.
     pub fn is_on(&self, safeguard: Safeguard) -> Result<bool, ApiError> {
         let name = safeguard.name();
         let mut values = self.iter().filter(|(known, _)| *known == name);

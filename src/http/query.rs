@@ -1,9 +1,9 @@
 //! `/query`: statements in, results out while they are made.
 //!
 //! parameters → who asks → parsed → rights → executed in the query queue → encoded → chunks. An answer that is done before
-//! it fills a buffer is sent whole. Statements up to the last one that changes something run even if the client
-//! hangs up. After that a hang-up ends the query: the connection drops the response, which drops what keeps the
-//! query going.
+//! it fills a buffer is sent whole. Statements up to the last one that changes something run even if the
+//! client hangs up. After that a hang-up ends the query: the connection drops the response, which drops what
+//! keeps the query going.
 
 use std::borrow::Cow;
 use std::pin::Pin;

@@ -11,8 +11,8 @@ use super::structure::{Ends, Marks};
 /// Pieces up to this length are copied as vectors.
 const PIECE: usize = 64;
 
-/// A new key that starts with this byte is left to the plain parser, which skips byte-order marks. No known key
-/// starts with a mark, so lines of known series need no check.
+/// A new key that starts with this byte is left to the plain parser, which skips byte-order marks. No known
+/// key starts with a mark, so lines of known series need no check.
 const MARK_START: u8 = super::BYTE_ORDER_MARK[0];
 
 /// How a key was sent.

@@ -308,8 +308,8 @@ impl Parser {
     }
 }
 
-/// Returns where the text of the line at `at` starts, after blanks and byte-order marks. Concatenated files have
-/// marks in the middle.
+/// Returns where the text of the line at `at` starts, after blanks and byte-order marks. Concatenated files
+/// have marks in the middle.
 fn text_start(line: &[u8], at: usize) -> usize {
     let mut start = line::skip_blanks(line, at);
     while line[start..].starts_with(BYTE_ORDER_MARK) {

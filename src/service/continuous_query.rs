@@ -3,8 +3,8 @@
 //! They run on core 0 of the leader. A round, every `run-interval`:
 //!
 //! 1. which queries are due, and over which windows ([`schedule`])
-//! 2. every core of every node gets the watches that hold from now on, and tells of late points met by the former
-//!    ones ([`other_nodes`])
+//! 2. every core of every node gets the watches that hold from now on, and tells of late points met by the
+//!    former ones ([`other_nodes`])
 //! 3. the due queries run, newest windows first, a bounded number at a time; a due query takes the windows of its late
 //!    points along, and what failed before
 //! 4. how far each has come goes into the catalogue, so that a restart goes on from there
@@ -418,8 +418,8 @@ impl Service {
     }
 }
 
-/// Returns the number of a query's watches. It is the same in every round and on every leader, so that a mark can
-/// be understood however late it arrives. A collision only causes needless recomputation.
+/// Returns the number of a query's watches. It is the same in every round and on every leader, so that a mark
+/// can be understood however late it arrives. A collision only causes needless recomputation.
 fn watch_number((database, name): &Key) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }

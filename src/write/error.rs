@@ -1,9 +1,9 @@
 //! Why a write was not wholly done, with the status and the text clients of InfluxDB know.
 //!
-//! An error that may pass is a 503 with `Retry-After`, and one that never will is a 4xx, because of how Telegraf
-//! reacts. Its `influxdb` output discards a batch on any 4xx, and on any status if the text contains one of
-//! [`FINAL_PHRASES`]. Its `influxdb_v2` output looks at the status only: it retries a 5xx, 401, 403 or 429, splits
-//! the batch on a 413, and discards it on any other 4xx.
+//! An error that may pass is a 503 with `Retry-After`, and one that never will is a 4xx, because of how
+//! Telegraf reacts. Its `influxdb` output discards a batch on any 4xx, and on any status if the text contains
+//! one of `FINAL_PHRASES`. Its `influxdb_v2` output looks at the status only: it retries a 5xx, 401, 403 or
+//! 429, splits the batch on a 413, and discards it on any other 4xx.
 
 use std::fmt;
 

@@ -229,8 +229,8 @@ impl<B: Backend> Writer<B> {
         answer(router.points(), &router.drops, errors)
     }
 
-    /// Feeds the rest of a body to the router, one `step` at a time, and sends everything. A failure does not stop
-    /// the later rounds, because not every sender retries. Returns the first error.
+    /// Feeds the rest of a body to the router, one `step` at a time, and sends everything. A failure does not
+    /// stop the later rounds, because not every sender retries. Returns the first error.
     async fn read_to_end(
         &self,
         request: &WriteRequest<'_>,

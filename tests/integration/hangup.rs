@@ -40,8 +40,8 @@ fn query(statements: &str) -> String {
     post(&format!("/query?db=db&q={}", encode(statements)), "", "")
 }
 
-/// Sends `text` and ends the connection while the server is paused, so that it finds both at once. Returns the
-/// socket of a half-closed connection.
+/// Sends `text` and ends the connection while the server is paused, so that it finds both at once. Returns
+/// the socket of a half-closed connection.
 fn send(node: &Node, address: &str, text: &str, end: End) -> Option<TcpStream> {
     node.signal(libc::SIGSTOP);
     let mut stream = TcpStream::connect(address).unwrap();

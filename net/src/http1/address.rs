@@ -3,8 +3,8 @@
 //!
 //! They are encoded on their way to hyper, in the first line of a request only.
 //!
-//! hyper also limits a URL to 64 KiB, and InfluxDB does not. The rest of a longer query string bypasses hyper as an
-//! [`Overflow`], and [`query`] returns the whole of it.
+//! hyper also limits a URL to 64 KiB, and InfluxDB does not. The rest of a longer query string bypasses hyper
+//! as an [`Overflow`], and [`query`] returns the whole of it.
 
 use http::Request;
 use http::request::Parts;
@@ -75,8 +75,8 @@ enum Part {
 }
 
 impl RequestLine {
-    /// Looks at the next bytes, which may be the first of a request. Returns what hyper should read instead, if
-    /// that differs; it may be nothing. An overflow is reserved from `pool`.
+    /// Looks at the next bytes, which may be the first of a request. Returns what hyper should read instead,
+    /// if that differs; it may be nothing. An overflow is reserved from `pool`.
     pub fn encoded(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
         if self.part.is_none() {
             if !may_begin || !begins_request(bytes) {

@@ -3,9 +3,10 @@
 //! A complete request runs to its end, whatever becomes of the connection, unless its handler opts in through
 //! [`Cancellation::allow`]. Only that request is then cancelled: requests pipelined behind it still run.
 //!
-//! The end of the input does not prove that the client has left, because `nc -N` and `socat` half-close the socket
-//! and wait for the response. Only output tells the two apart: a closed socket answers it with a reset. Every
-//! response starts with the same byte, so that byte is sent early as a probe and left out of the response later.
+//! The end of the input does not prove that the client has left, because `nc -N` and `socat` half-close the
+//! socket and wait for the response. Only output tells the two apart: a closed socket answers it with a
+//! reset. Every response starts with the same byte, so that byte is sent early as a probe and left out of the
+//! response later.
 //!
 //! ```text
 //! input ends before the response starts ── PROBE_AFTER ── probe ─┬─ reset: the client is gone
@@ -35,8 +36,8 @@ impl Cancellation {
         Self { connection: Rc::clone(connection), request: connection.hangup.request.get() }
     }
 
-    /// From now on the handler's future and its response are dropped if the client is gone. Has no effect once
-    /// the request has ended.
+    /// From now on the handler's future and its response are dropped if the client is gone. Has no effect
+    /// once the request has ended.
     pub fn allow(&self) {
         let hangup = &self.connection.hangup;
         if hangup.request.get() == self.request && hangup.watch.get().is_none() {

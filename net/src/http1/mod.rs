@@ -140,8 +140,8 @@ impl Connections {
     }
 
     /// Serves one connection until it ends. The handler gets each request with its body unread. A write
-    /// error ends the connection, so pass a [`Draining`](crate::socket::draining::Draining) stream to serve all
-    /// requests of a client that does not wait for responses.
+    /// error ends the connection, so pass a [`Draining`](crate::socket::draining::Draining) stream to serve
+    /// all requests of a client that does not wait for responses.
     pub async fn serve<S, H, F>(&self, stream: S, handler: H) -> Result<()>
     where
         S: Stream,
@@ -163,7 +163,8 @@ impl Connections {
                 (Box::pin(handler(peer, request)), reservation)
             });
             async move {
-                // Nobody receives the response to a cancelled request. It only lets hyper go on to the next one.
+                // Nobody receives the response to a cancelled request. It only lets hyper go on to the next
+                // one.
                 let cancelled = poll_fn(|_| match active.is_cancelled() {
                     true => Poll::Ready(Response::new(Answer::empty())),
                     false => Poll::Pending,

@@ -1,8 +1,8 @@
 //! A stream that stays readable after its peer has stopped reading.
 //!
-//! A sender may close its socket without waiting for responses. The first response then resets the connection and
-//! the next one fails, while complete requests still wait in the receive buffer. A protocol that ended at that
-//! error would lose them.
+//! A sender may close its socket without waiting for responses. The first response then resets the connection
+//! and the next one fails, while complete requests still wait in the receive buffer. A protocol that ended at
+//! that error would lose them.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;

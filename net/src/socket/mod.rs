@@ -33,8 +33,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     /// From now on little waits in the kernel to be sent, so that what becomes urgent soon has its turn.
     fn keep_little_unsent(&self) {}
 
-    /// Returns whether output is known to reach nobody, without sending any. A closed TCP peer is noticed only
-    /// after it has been sent something.
+    /// Returns whether output is known to reach nobody, without sending any. A closed TCP peer is noticed
+    /// only after it has been sent something.
     fn is_broken(&self) -> bool {
         false
     }

@@ -1,8 +1,8 @@
 //! Late points that other nodes received.
 //!
-//! The node that receives a write records its late points. Every round, the leader sends each other node the new
-//! watches and collects what the old ones recorded, before it runs any query. A node that misses rounds keeps
-//! outdated watches, so the windows that were computed meanwhile are computed again when it responds.
+//! The node that receives a write records its late points. Every round, the leader sends each other node the
+//! new watches and collects what the old ones recorded, before it runs any query. A node that misses rounds
+//! keeps outdated watches, so the windows that were computed meanwhile are computed again when it responds.
 //!
 //! A node of a release without this request rejects it. Its late points are not recomputed.
 
