@@ -49,16 +49,16 @@ impl Piece {
 pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Result<Record> {
     let (name, fingerprint) = (piece.name(), piece.group.fingerprint());
     let mut findings = Findings::default();
-    let scratch = work.folder.join(&name);
+    let scratch = work.path().join(&name);
     let unpacked = unpack(&piece.group.shards, &scratch, &mut findings)?;
     let inputs = Inputs::open(&unpacked.shards, &scratch, &mut findings)?;
     let (mut fields, has_strays) = survey(&inputs, piece.time, piece.group.time());
     let held = target.fields(&piece.target, &fields.definitions())?;
     fields.settle(&held);
 
-    let disk = PlainDisk::new(&work.folder);
+    let disk = PlainDisk::new(work.path());
     let mut slices = Slices::new(disk.clone(), &name, piece.target.shards.len());
-    let left_path = work.folder.join(format!("{name}.txt"));
+    let left_path = work.path().join(format!("{name}.txt"));
     let mut left_out = LeftOut::new(&left_path);
     block_on(write(piece, &inputs, &mut fields, &mut slices, &mut left_out, &mut findings))?;
     left_out.finish().map_err(named(&left_path))?;
@@ -67,7 +67,7 @@ pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Resu
 
     let mut bytes = 0;
     for file in &files {
-        let path = work.folder.join(&file.name);
+        let path = work.path().join(&file.name);
         bytes += std::fs::metadata(&path).map_err(named(&path))?.len();
         let id = series_key::hash(format!("{} {}", data.cluster_id, file.name).as_bytes());
         target.send(&piece.target, &piece.target.shards[file.shard], id, &path)?;
@@ -82,7 +82,7 @@ pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Resu
     };
     work.keep(&name, &record)?;
     for file in &files {
-        let _ = std::fs::remove_file(work.folder.join(&file.name));
+        let _ = std::fs::remove_file(work.path().join(&file.name));
     }
     Ok(record)
 }

@@ -18,6 +18,7 @@ mod backup;
 mod catalogue;
 mod columns;
 mod convert;
+mod directory;
 mod fields;
 mod flags;
 mod groups;

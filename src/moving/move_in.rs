@@ -46,6 +46,7 @@ SOURCE is the folder of a stopped influxd (with meta, data and wal), its configu
             Take any certificate of an https server.
     -work <path>
             Where files are made: by default beside the data, or with -host in ./tidemark-move-in.
+            It must be new, empty, or the work directory of an earlier run.
     -plan
             Tell what there is, and do nothing.
 
@@ -245,7 +246,7 @@ impl Move<'_> {
                 continue;
             }
             seen.push(group.id);
-            let scratch = self.work.folder.join(piece.name());
+            let scratch = self.work.path().join(piece.name());
             loop {
                 let policy = data.retention_policy(&group.database, &group.policy);
                 let policy = policy.ok_or_else(|| format!("{}.{} is gone", group.database, group.policy))?;

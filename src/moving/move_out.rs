@@ -81,7 +81,7 @@ fn of_server(folder: &Path, config_path: Option<&Path>) -> Result<bool> {
     }
     let work = Work::open(&config.data.dir.join("move-out"))?;
     // Its start reads the WAL, and what that has goes into files: at its end there may be no time for very much.
-    let (server, connection) = OwnServer::start(config_path, &config, &work.folder)?;
+    let (server, connection) = OwnServer::start(config_path, &config, work.path())?;
     let target = Target { connection };
     let data = target.catalogue()?;
     let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
@@ -89,7 +89,7 @@ fn of_server(folder: &Path, config_path: Option<&Path>) -> Result<bool> {
         group.shards.iter().try_for_each(|shard| target.files(group, shard, 0, Patience::Usual).map(drop))?;
     }
     server.stop()?;
-    write(&data, &config.data.dir, &work.folder, folder)?;
+    write(&data, &config.data.dir, work.path(), folder)?;
     work.remove().map(|()| true)
 }
 

@@ -54,7 +54,7 @@ impl OwnServer {
     fn try_to_start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
         let (folder, log) = (work.join("server"), work.join("server.log"));
         // What a killed one has left.
-        let _ = fs::remove_dir_all(&folder);
+        remove_socket_directory(&folder);
         DirBuilder::new().mode(0o700).create(&folder).map_err(named(&folder))?;
         let open = File::open(&folder).map_err(named(&folder))?;
         let file = File::create(&log).map_err(named(&log))?;
@@ -136,11 +136,16 @@ fn socket_in(folder: i32) -> PathBuf {
     format!("/proc/self/fd/{folder}/socket").into()
 }
 
+fn remove_socket_directory(directory: &Path) {
+    let _ = fs::remove_file(directory.join("socket"));
+    let _ = fs::remove_dir(directory);
+}
+
 impl Drop for OwnServer {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = fs::remove_dir_all(&self.folder);
+        remove_socket_directory(&self.folder);
     }
 }
 

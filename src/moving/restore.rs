@@ -123,7 +123,7 @@ fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bo
             let config =
                 config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
             let work = Work::open(&config.data.dir.join("restore"))?;
-            let (server, connection) = OwnServer::start(config_path.as_deref(), &config, &work.folder)?;
+            let (server, connection) = OwnServer::start(config_path.as_deref(), &config, work.path())?;
             (Some(server), connection, work)
         }
     };
@@ -231,8 +231,8 @@ impl Restore<'_> {
                 continue;
             }
             // An absolute path leads out of the backup, which nobody writes to.
-            let made = std::path::absolute(self.work.folder.join(format!("whole-{}.tsm", shard.id)));
-            let made = made.map_err(named(&self.work.folder))?.to_string_lossy().into_owned();
+            let made = std::path::absolute(self.work.path().join(format!("whole-{}.tsm", shard.id)));
+            let made = made.map_err(named(self.work.path()))?.to_string_lossy().into_owned();
             let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
             let Some(file) = file else { continue };
             let sent = match is_alike {
@@ -254,10 +254,10 @@ impl Restore<'_> {
 
     /// Deals the rows of a file out to the shards of a group.
     fn deal(&self, disk: &PlainDisk, file: &str, to: &ShardGroupInfo, name: &str) -> Result<()> {
-        let mut slices = Slices::new(PlainDisk::new(&self.work.folder), name, to.shards.len());
+        let mut slices = Slices::new(PlainDisk::new(self.work.path()), name, to.shards.len());
         block_on(deal_rows(disk, file, to.range(), &mut slices))?;
         for made in block_on(slices.finish())? {
-            let path = self.work.folder.join(&made.name);
+            let path = self.work.path().join(&made.name);
             self.send(to, made.shard, &path)?;
             fs::remove_file(&path).map_err(named(&path))?;
         }

@@ -2,13 +2,14 @@
 //! have no record yet.
 
 use std::fs::{self, File, TryLockError};
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use tidemark_engine::coded_struct;
 use tidemark_engine::disk::uring::sync_folder;
 use tidemark_engine::model::coded::{self, Coded};
 
+use super::directory::{Layout, Listing, OwnedDirectory, private_file};
 use super::owner::{Owner, create_folder};
 use super::{Result, named};
 
@@ -40,7 +41,7 @@ coded_struct!(Moved { measurement, values, sum, left_out });
 coded_struct!(Record { fingerprint, measurements, lost, notes, bytes, has_strays });
 
 pub struct Work {
-    pub folder: PathBuf,
+    directory: OwnedDirectory,
     /// Who gets what stays when it is done.
     owner: Option<Owner>,
     _lock: File,
@@ -49,45 +50,82 @@ pub struct Work {
 impl Drop for Work {
     fn drop(&mut self) {
         // What stays is for a later move, maybe of another user. After a kill he can still read and replace it.
-        if let Some(owner) = self.owner {
-            let _ = owner.take_all(&self.folder);
+        if let (Some(owner), Ok(listing)) = (self.owner, self.directory.list("")) {
+            for name in listing.files.iter().chain(&listing.directories) {
+                let _ = owner.take(&self.path().join(name));
+            }
         }
     }
 }
 
+const MARKER: &str = ".tidemark-work";
 const LOCK: &str = "lock";
 const TARGET: &str = "target";
 
+/// Every file that `move-in`, `move-out` and `restore` create in a work directory must be listed here.
+fn layout() -> Layout {
+    const ID: &str = "(0|[1-9][0-9]*)";
+    // See `Piece::name`. Its last part is a time in nanoseconds, so a date such as 2024-10-15 does not match.
+    let piece = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
+    let files = [
+        r"lock|target(\.tmp)?|server\.log|server/socket".to_owned(),
+        format!(r"{piece}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
+        format!(r"({piece}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
+    ];
+    Layout {
+        description: "Tidemark work directory",
+        marker: MARKER,
+        files: files.join("|"),
+        directories: format!(r"server|{piece}\.unpacked(/{ID})?"),
+        is_legacy,
+    }
+}
+
+/// Earlier releases first created an empty lock file, and then recorded the id of the target cluster.
+fn is_legacy(path: &Path, listing: &Listing) -> bool {
+    let has_lock = fs::metadata(path.join(LOCK)).is_ok_and(|lock| lock.is_file() && lock.len() == 0);
+    has_lock && (listing.foreign.is_empty() || target_cluster(path).is_some())
+}
+
+fn target_cluster(path: &Path) -> Option<u64> {
+    coded::whole(&fs::read(path.join(TARGET)).ok()?).ok()
+}
+
 impl Work {
+    /// Opens and locks a work directory. Fails if it is in use, or is a non-empty directory of another kind.
     pub fn open(folder: &Path) -> Result<Self> {
-        let owner = create_folder(folder).map_err(named(folder))?;
+        folder.parent().map_or(Ok(None), create_folder).map_err(named(folder))?;
+        let owner = Owner::of(folder);
+        let directory = OwnedDirectory::claim(folder, &layout())?;
         let path = folder.join(LOCK);
-        let lock = File::create(&path).map_err(named(&path))?;
-        owner.map_or(Ok(()), |owner| owner.take(&path)).map_err(named(&path))?;
+        let lock = private_file().create(true).open(&path).map_err(named(&path))?;
+        for path in [folder, &folder.join(MARKER), &path] {
+            owner.map_or(Ok(()), |owner| owner.take(path)).map_err(named(path))?;
+        }
         match lock.try_lock() {
-            Ok(()) => Ok(Self { folder: folder.to_owned(), owner, _lock: lock }),
+            Ok(()) => Ok(Self { directory, owner, _lock: lock }),
             Err(TryLockError::WouldBlock) => Err(format!("{}: another move works here", folder.display())),
             Err(TryLockError::Error(error)) => Err(named(&path)(error)),
         }
     }
 
+    pub fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
     /// Forgets what was done for another server, and files that were on their way.
     pub fn begin(&self, cluster: u64) -> Result<()> {
-        let path = self.folder.join(TARGET);
-        let is_same = fs::read(&path).is_ok_and(|bytes| coded::whole(&bytes) == Ok(cluster));
-        for entry in fs::read_dir(&self.folder).map_err(named(&self.folder))? {
-            let path = entry.map_err(named(&self.folder))?.path();
-            let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
-            let is_left = matches!(ending, "tsm" | "tmp" | "index") || ending.starts_with("wal");
-            if is_left || !is_same && matches!(ending, "record" | "txt") {
-                fs::remove_file(&path).map_err(named(&path))?;
-            }
-        }
+        let is_same = target_cluster(self.path()) == Some(cluster);
+        self.directory.delete("", |name| {
+            let is_of_piece = name.starts_with(|first: char| first.is_ascii_digit());
+            let is_progress = name.ends_with(".record") || name.ends_with(".txt");
+            is_of_piece && !(is_same && is_progress)
+        })?;
         self.save(TARGET, &cluster)
     }
 
     pub fn record(&self, name: &str) -> Option<Record> {
-        coded::whole(&fs::read(self.folder.join(format!("{name}.record"))).ok()?).ok()
+        coded::whole(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
     }
 
     /// Durable when it answers.
@@ -96,34 +134,46 @@ impl Work {
     }
 
     fn save(&self, name: &str, value: &impl Coded) -> Result<()> {
-        let (path, beside) = (self.folder.join(name), self.folder.join(format!("{name}.tmp")));
+        let (path, beside) = (self.path().join(name), self.path().join(format!("{name}.tmp")));
         let mut file = File::create(&beside).map_err(named(&beside))?;
         file.write_all(&coded::bytes_of(value)).and_then(|()| file.sync_all()).map_err(named(&beside))?;
-        fs::rename(&beside, &path).and_then(|()| sync_folder(&self.folder)).map_err(named(&path))
+        fs::rename(&beside, &path).and_then(|()| sync_folder(self.path())).map_err(named(&path))
     }
 
-    /// Puts the values that were left out into one file; `None` when there are none.
+    /// Puts the values that were left out into one new file at or next to `path`, and returns its path.
+    /// Returns `None` if there are none.
     pub fn gather_left_out(&self, pieces: &[String], path: &Path) -> Result<Option<PathBuf>> {
-        let mut all = None;
-        for piece in pieces {
-            let part = self.folder.join(format!("{piece}.txt"));
-            let Ok(mut part) = File::open(&part) else { continue };
-            if all.is_none() {
-                all = Some(File::create(path).map_err(named(path))?);
-                self.owner.map_or(Ok(()), |owner| owner.take(path)).map_err(named(path))?;
-            }
-            if let Some(all) = &mut all {
-                std::io::copy(&mut part, all).map_err(named(path))?;
-            }
+        let parts = pieces.iter().map(|piece| self.path().join(format!("{piece}.txt")));
+        let parts: Vec<PathBuf> = parts.filter(|part| part.exists()).collect();
+        if parts.is_empty() {
+            return Ok(None);
         }
-        match all {
-            Some(all) => all.sync_all().map(|()| Some(path.to_owned())).map_err(named(path)),
-            None => Ok(None),
+        let (mut all, path) = create_numbered(path)?;
+        self.owner.map_or(Ok(()), |owner| owner.take(&path)).map_err(named(&path))?;
+        for part in parts {
+            let mut part = File::open(&part).map_err(named(&part))?;
+            std::io::copy(&mut part, &mut all).map_err(named(&path))?;
         }
+        all.sync_all().map_err(named(&path))?;
+        Ok(Some(path))
     }
 
-    /// Nothing is left to do.
+    /// Deletes the work files after a successful run.
     pub fn remove(self) -> Result<()> {
-        fs::remove_dir_all(&self.folder).map_err(named(&self.folder))
+        self.directory.remove()
+    }
+}
+
+/// Creates `NAME.txt`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on that does not exist. A user may
+/// have edited the file of an earlier run.
+fn create_numbered(path: &Path) -> Result<(File, PathBuf)> {
+    let (mut candidate, mut number) = (path.to_owned(), 0);
+    loop {
+        match private_file().create_new(true).open(&candidate) {
+            Ok(file) => return Ok((file, candidate)),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) => return Err(named(&candidate)(error)),
+        }
+        candidate = path.with_extension(format!("{number}.txt"));
     }
 }

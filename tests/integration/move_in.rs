@@ -230,7 +230,7 @@ fn a_changed_byte_of_the_source_is_told_with_its_place() {
 }
 
 /// The folder of a server with a shard for each week.
-fn weeks(root: &Path, count: i64) {
+pub fn weeks(root: &Path, count: i64) {
     let groups = (0..count).map(|at| group(at as u64 + 1, at * WEEK)).collect();
     for at in 0..count {
         let path = root.join(format!("data/d/autogen/{}/000000001-000000001.tsm", at + 1));

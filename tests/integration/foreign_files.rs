@@ -1,0 +1,104 @@
+//! No command deletes or overwrites a file that it did not create.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Output;
+
+use crate::backup::{printed, tidemarkd};
+use crate::move_in::weeks;
+use crate::support::Node;
+
+pub const ONE_CORE: &str = "[engine]\ncores = 1";
+
+pub fn text(path: &Path) -> &str {
+    path.to_str().expect("a UTF-8 path")
+}
+
+/// Returns the error message of a command that must exit with status 1.
+#[track_caller]
+pub fn failure(output: &Output) -> String {
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{}{error}", String::from_utf8_lossy(&output.stdout));
+    error
+}
+
+/// Starts a node with one point in the database `d`.
+pub fn node_with_point() -> Node {
+    let node = Node::start(ONE_CORE);
+    node.client().query("", "CREATE DATABASE d");
+    assert_eq!(node.client().write("db=d", "m v=1 1").status, 204);
+    node
+}
+
+/// Creates a user's file.
+fn put(path: PathBuf) -> PathBuf {
+    fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+    fs::write(&path, "keep").expect("written");
+    path
+}
+
+#[track_caller]
+fn assert_kept(path: &Path) {
+    assert_eq!(fs::read_to_string(path).ok().as_deref(), Some("keep"), "{}", path.display());
+}
+
+/// Returns every file below a directory with its content.
+pub fn tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        match path.is_dir() {
+            true => files.extend(tree(&path)),
+            false => _ = files.insert(path.clone(), fs::read(&path).expect("readable")),
+        }
+    }
+    files
+}
+
+fn move_in(node: &Node, work: &Path, source: &Path) -> Output {
+    tidemarkd(node, &["move-in", "-host", &node.client().address, "-work", text(work), text(source)])
+}
+
+#[test]
+fn move_in_refuses_a_foreign_work_directory() {
+    let node = Node::start(ONE_CORE);
+    let disk = node.data().join("disk");
+    weeks(&disk.join("influxdb"), 1);
+    put(disk.join("notes.txt"));
+    put(disk.join("lock"));
+    let before = tree(&disk);
+    assert!(failure(&move_in(&node, &disk, &disk.join("influxdb"))).contains("new or empty directory"));
+    assert_eq!(tree(&disk), before);
+}
+
+#[test]
+fn move_in_removes_only_a_work_directory_that_it_created() {
+    let node = Node::start(ONE_CORE);
+    let [source, new, empty] = ["source", "new", "empty"].map(|name| node.data().join(name));
+    weeks(&source, 1);
+    printed(&move_in(&node, &new, &source));
+    assert!(!new.exists(), "{:?}", tree(&new).keys());
+    fs::create_dir(&empty).expect("created");
+    printed(&move_in(&node, &empty, &source));
+    assert_eq!(fs::read_dir(&empty).expect("it still exists").count(), 0);
+}
+
+#[test]
+fn move_in_resumes_an_unmarked_work_directory_and_keeps_other_files() {
+    let node = Node::start(ONE_CORE);
+    let [source, work] = ["source", "work"].map(|name| node.data().join(name));
+    weeks(&source, 2);
+    // A value of the wrong type makes the import fail, which leaves the work directory behind.
+    node.client().query("", "CREATE DATABASE d");
+    assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
+    let mut kept = vec![put(node.data().join("work-left-out.txt"))];
+    failure(&move_in(&node, &work, &source));
+    let _ = fs::remove_file(work.join(".tidemark-work"));
+    kept.extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| put(work.join(name))));
+    let output = String::from_utf8(move_in(&node, &work, &source).stdout).expect("text");
+    assert!(output.contains(" were done before") && !output.contains("[1/"), "{output}");
+    weeks(&node.data().join("nothing"), 0);
+    printed(&move_in(&node, &work, &node.data().join("nothing")));
+    kept.iter().for_each(|path| assert_kept(path));
+}
