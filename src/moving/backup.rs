@@ -1,6 +1,7 @@
 //! `tidemarkd backup`: a copy of what a server has, while it goes on. The folder looks like a server's own data folder:
 //!
 //! ```text
+//! .tidemark-backup           marks the directory as a backup (directory.rs)
 //! catalogue                  databases, policies, users … as of the beginning
 //! data/<group>/<shard>/      the shard's manifest and its TSM files
 //! ```
@@ -9,10 +10,9 @@
 //! nobody can give is named, and the others are fetched all the same.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
-use std::io::Write;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,6 +26,9 @@ use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 
+use super::directory::{
+    Layout, Listing, OwnedDirectory, create_private_directory, private_file, write_private,
+};
 use super::flags::{Flags, Login};
 use super::report::size;
 use super::target::{Patience, Place, Target};
@@ -39,6 +42,8 @@ earlier backup only what is new is fetched; ended at any moment, the same comman
 exit code is 1: the same command completes the backup later.
 
 Usage: tidemarkd backup [flags] FOLDER
+
+FOLDER is new, empty, or an earlier backup of the same server.
 
     -host <host:port>
             The HTTP address of the server, or of any node of a cluster, which then comes whole; 127.0.0.1:8086.
@@ -70,12 +75,45 @@ pub const MANIFEST: &str = "manifest";
 /// Bytes at the end of a file that hold the checksums of all others.
 const FOOTER: u64 = FOOTER_BYTES as u64;
 
-/// Where a copy of ours stands while a portable one is made of it.
-const COPY: &str = "copy";
+/// The subdirectory that holds a native backup while a portable one is made from it.
+const STAGING: &str = "tidemark-staging";
 
-struct Backup {
+const BACKUP_FILES: &str = r"catalogue(\.new)?|data/[0-9]+/[0-9]+/(manifest(\.new)?|[0-9]{9,}\.(tsm|part))";
+const BACKUP_DIRECTORIES: &str = "data(/[0-9]+){0,2}";
+
+fn backup_layout() -> Layout {
+    Layout {
+        description: "Tidemark backup",
+        marker: ".tidemark-backup",
+        files: BACKUP_FILES.to_owned(),
+        directories: BACKUP_DIRECTORIES.to_owned(),
+        is_legacy,
+    }
+}
+
+/// A native backup, plus the files that [`portable::write`] converts it to.
+fn staging_layout() -> Layout {
+    const SHARD_FILES: &str = r"influxdb/data/[^/]+/[^/]+/[0-9]+/[0-9]{9}-[0-9]{9}\.(tsm|index)";
+    Layout {
+        description: "Tidemark staging directory",
+        marker: ".tidemark-staging",
+        files: format!(r"{BACKUP_FILES}|[0-9]+\.tsm(\.tmp)?|{SHARD_FILES}"),
+        directories: format!("{BACKUP_DIRECTORIES}|influxdb(/data(/[^/]+){{0,3}})?"),
+        is_legacy: |_, _| false,
+    }
+}
+
+/// A backup without a marker has valid metadata. If its first run was interrupted, it has only shard files.
+fn is_legacy(path: &Path, listing: &Listing) -> bool {
+    match path.join(CATALOGUE).exists() {
+        true => catalogue_of(path).is_ok(),
+        false => listing.foreign.is_empty(),
+    }
+}
+
+struct Backup<'a> {
     target: Target,
-    folder: PathBuf,
+    directory: &'a OwnedDirectory,
     /// Bytes a second; 0: as fast as it goes.
     rate: u64,
     /// Owners have everything that has a lesser clock.
@@ -127,7 +165,6 @@ fn run(arguments: &[String]) -> Result<bool> {
     // Whoever is named by what was acknowledged before stands in the catalogue that follows.
     let moment = target.moment()?;
     let mut data = target.catalogue()?;
-    refuse_others(folder, &data)?;
     for node in &moment.silent {
         let name = data.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
         eprintln!("note: node {node}{name} is away: what it alone had taken last is not in the backup");
@@ -136,27 +173,39 @@ fn run(arguments: &[String]) -> Result<bool> {
     if data.databases.is_empty() && !chosen.database.is_empty() {
         return Err(format!("database not found: {}", chosen.database));
     }
-    fs::create_dir_all(folder).map_err(named(folder))?;
     let rate = match flags.text("rate") {
         text if text.is_empty() => 0,
         text => bytes_of(&text).ok_or_else(|| format!("-rate is no size: {text}"))?,
     };
     let is_portable = flags.is_on("portable");
-    let copy = if is_portable { folder.join(COPY) } else { folder.clone() };
-    fs::create_dir_all(&copy).map_err(named(&copy))?;
+    let (copy, layout) = match is_portable {
+        true => {
+            create_private_directory(folder).map_err(named(folder))?;
+            (folder.join(STAGING), staging_layout())
+        }
+        false => (folder.clone(), backup_layout()),
+    };
+    refuse_others(&copy, &data)?;
+    let directory = OwnedDirectory::claim(&copy, &layout)?;
+    let shards = copy.join("data");
+    if !create_private_directory(&shards).map_err(named(&shards))? {
+        // Earlier releases used the default mode. Some network file systems have no modes.
+        let _ = fs::set_permissions(&shards, Permissions::from_mode(0o700));
+    }
     let (clock, away, started) = (moment.clock, moment.silent.into_iter().collect(), Instant::now());
-    let mut backup = Backup { target, folder: copy.clone(), rate, clock, away, started, fetched: 0 };
+    let mut backup = Backup { target, directory: &directory, rate, clock, away, started, fetched: 0 };
     let is_whole = backup.all(&data)?;
     if !is_portable {
         return Ok(is_whole);
     }
+    directory.delete("", |name| name.starts_with("influxdb"))?;
     let locked_out = portable::write(&data, &copy, folder)?;
     if !locked_out.is_empty() {
         println!("influxd cannot check the passwords of these users: {}", locked_out.join(", "));
     }
     // The same command completes it.
     if is_whole {
-        fs::remove_dir_all(&copy).map_err(named(&copy))?;
+        directory.remove()?;
     }
     Ok(is_whole)
 }
@@ -264,7 +313,7 @@ fn refuse_others(folder: &Path, data: &Data) -> Result<()> {
     }
 }
 
-impl Backup {
+impl Backup<'_> {
     /// Whether nothing is missing.
     fn all(&mut self, data: &Data) -> Result<bool> {
         let groups: Vec<_> = groups_of(data).collect();
@@ -296,7 +345,7 @@ impl Backup {
         // What it describes is there now.
         let mut data = data.clone();
         leave_groups(&mut data, |group| !dropped.contains(&group.id));
-        save(&self.folder, CATALOGUE, &encode_data(&data))?;
+        save(self.directory.path(), CATALOGUE, &encode_data(&data))?;
         self.remove_others(&kept)?;
         println!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
         if missing > 0 {
@@ -336,7 +385,7 @@ impl Backup {
 
     /// Fetches what a manifest names.
     fn files(&mut self, from: Place, bytes: &[u8], folder: &str) -> Result<(), Lack> {
-        let place = self.folder.join(folder);
+        let place = self.directory.path().join(folder);
         fs::create_dir_all(&place).map_err(named(&place))?;
         let manifest = Manifest::from_bytes(bytes);
         let manifest = manifest.map_err(|(_, what)| Lack::There(format!("the manifest: {what}")))?;
@@ -354,7 +403,9 @@ impl Backup {
             self.check(&format!("{folder}/{}", file_name(file.id))).map_err(Lack::There)?;
         }
         save(&place, MANIFEST, bytes)?;
-        Ok(remove_unnamed(&place, &manifest)?)
+        let names = manifest.files.iter().map(|file| file_name(file.id)).chain([MANIFEST.to_owned()]);
+        let current: HashSet<String> = names.map(|name| format!("{folder}/{name}")).collect();
+        Ok(self.directory.delete(folder, |name| !current.contains(name))?)
     }
 
     /// Whether a file was fetched before. Owners give numbers of their own; what stands at the end of a file is its alone.
@@ -371,8 +422,7 @@ impl Backup {
 
     fn file(&mut self, from: Place, (id, length): (u64, u64), path: &Path) -> Result<(), Lack> {
         let beside = path.with_extension("part");
-        let file =
-            File::options().create(true).truncate(false).write(true).open(&beside).map_err(named(&beside))?;
+        let file = private_file().create(true).open(&beside).map_err(named(&beside))?;
         // What an earlier attempt has fetched is the same; if it was of another owner, the checksums tell.
         let there = file.metadata().map_err(named(&beside))?.len().min(length);
         let mut at = there - there % PART_BYTES;
@@ -393,11 +443,11 @@ impl Backup {
 
     /// Reads all of a file and compares its checksums; one that is damaged goes.
     fn check(&self, path: &str) -> Result<()> {
-        let disk = PlainDisk::new(&self.folder);
+        let disk = PlainDisk::new(self.directory.path());
         let checked =
             block_on(async { TsmReader::open(&disk, path, BlockCache::new(0)).await?.verify().await });
         checked.map_err(|error| {
-            let _ = fs::remove_file(self.folder.join(path));
+            let _ = fs::remove_file(self.directory.path().join(path));
             error.to_string()
         })
     }
@@ -411,39 +461,19 @@ impl Backup {
 
     /// Shards of an earlier backup that the server does not have any more.
     fn remove_others(&self, kept: &HashSet<String>) -> Result<()> {
-        let top = self.folder.join("data");
-        for (group, folder) in folders(&top)? {
-            for (shard, folder) in folders(&folder)? {
-                if !kept.contains(&format!("data/{group}/{shard}")) {
-                    fs::remove_dir_all(&folder).map_err(named(&folder))?;
-                }
-            }
-            // Only one that is empty now.
-            let _ = fs::remove_dir(&folder);
-        }
-        Ok(())
+        self.directory.delete("data", |name| {
+            let shard: Vec<&str> = name.split('/').take(3).collect();
+            !kept.contains(&shard.join("/"))
+        })
     }
-}
-
-fn folders(folder: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    Ok(entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path())).collect())
-}
-
-fn remove_unnamed(folder: &Path, manifest: &Manifest) -> Result<()> {
-    for (name, path) in folders(folder)? {
-        if name != MANIFEST && !manifest.files.iter().any(|file| file_name(file.id) == name) {
-            fs::remove_file(&path).map_err(named(&path))?;
-        }
-    }
-    Ok(())
 }
 
 /// Puts a file in place in one step.
 fn save(folder: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let (path, beside) = (folder.join(name), folder.join(format!("{name}.new")));
-    let mut file = File::create(&beside).map_err(named(&beside))?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(named(&beside))?;
+    // An interrupted run may have left it.
+    let _ = fs::remove_file(&beside);
+    write_private(&beside, bytes)?;
     fs::rename(&beside, &path).and_then(|()| sync_folder(folder)).map_err(named(&path))
 }
 

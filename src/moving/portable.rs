@@ -1,7 +1,7 @@
 //! A backup as `influxd restore -portable` takes it: `TIME.manifest` (JSON), `TIME.meta`, and `TIME.s<shard>.tar.gz` for each shard
 //! that has values.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
@@ -10,6 +10,7 @@ use flate2::write::GzEncoder;
 use prost::Message;
 use serde_json::{Value, json};
 
+use super::directory::{private_file, write_private};
 use super::move_out::{catalogue, write_values};
 use super::{Result, named};
 use crate::influxdb::catalogue::PortableCatalogue;
@@ -19,7 +20,7 @@ use crate::meta::Data;
 pub fn write(data: &Data, copy: &Path, folder: &Path) -> Result<Vec<String>> {
     let unpacked = copy.join("influxdb");
     write_values(data, copy, ".", &unpacked)?;
-    let time = chrono::Utc::now().format("%Y%m%dT%H%M%SZ").to_string();
+    let time = unused_time(folder)?;
     let mut files = Vec::new();
     for database in &data.databases {
         for policy in &database.retention_policies {
@@ -48,17 +49,33 @@ pub fn write(data: &Data, copy: &Path, folder: &Path) -> Result<Vec<String>> {
     let (size, name) = (inner.len(), format!("{time}.meta"));
     let outer = PortableCatalogue { data: inner, last_node_id: 0 };
     let path = folder.join(&name);
-    fs::write(&path, outer.encode_to_vec()).map_err(named(&path))?;
+    write_private(&path, &outer.encode_to_vec())?;
     let meta = json!({ "fileName": name, "size": size });
     let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
     let path = folder.join(format!("{time}.manifest"));
-    fs::write(&path, manifest.to_string()).map_err(named(&path))?;
+    write_private(&path, manifest.to_string().as_bytes())?;
     Ok(locked_out)
+}
+
+/// Returns the prefix for the backup's file names: the current time, or the next second that no other backup
+/// in the directory uses.
+fn unused_time(folder: &Path) -> Result<String> {
+    let entries = fs::read_dir(folder).map_err(named(folder))?.flatten();
+    let names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let mut time = chrono::Utc::now();
+    loop {
+        let prefix = time.format("%Y%m%dT%H%M%SZ").to_string();
+        if !names.iter().any(|name| name.starts_with(&prefix)) {
+            return Ok(prefix);
+        }
+        time += chrono::TimeDelta::seconds(1);
+    }
 }
 
 /// Packs a shard's files under their place; the bytes before they are compressed.
 fn archive(shard: &Path, place: &str, path: &Path) -> io::Result<u64> {
-    let zipped = GzEncoder::new(BufWriter::new(File::create(path)?), Compression::fast());
+    let file = private_file().create_new(true).open(path)?;
+    let zipped = GzEncoder::new(BufWriter::new(file), Compression::fast());
     let mut tar = tar::Builder::new(Counted { to: zipped, bytes: 0 });
     for entry in fs::read_dir(shard)? {
         let entry = entry?;

@@ -102,3 +102,61 @@ fn move_in_resumes_an_unmarked_work_directory_and_keeps_other_files() {
     printed(&move_in(&node, &work, &node.data().join("nothing")));
     kept.iter().for_each(|path| assert_kept(path));
 }
+
+fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
+    tidemarkd(node, &[&["backup", "-host", &node.client().address], flags, &[text(directory)]].concat())
+}
+
+#[test]
+fn backup_refuses_a_foreign_directory() {
+    let node = node_with_point();
+    for (at, name) in ["data/photos/2024/a.jpg", "data/2024/10/a.jpg", "catalogue"].into_iter().enumerate() {
+        let directory = node.data().join(at.to_string());
+        let file = put(directory.join(name));
+        assert!(failure(&backup(&node, &[], &directory)).contains("new or empty directory"));
+        assert_eq!(tree(&directory), BTreeMap::from([(file, b"keep".to_vec())]));
+    }
+}
+
+#[test]
+fn backup_continues_an_unmarked_backup_and_keeps_other_files() {
+    let node = node_with_point();
+    let directory = node.data().join("backup");
+    printed(&backup(&node, &[], &directory));
+    let shard_files: Vec<PathBuf> = tree(&directory.join("data")).into_keys().collect();
+    // As an earlier release leaves it when its first run is interrupted.
+    let _ = fs::remove_file(directory.join(".tidemark-backup"));
+    fs::remove_file(directory.join("catalogue")).expect("removed");
+    assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
+
+    let _ = fs::remove_file(directory.join(".tidemark-backup"));
+    let kept = [shard_files[0].with_file_name("notes"), directory.join("data/photos/2024/a.jpg")].map(put);
+    assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
+    node.client().query("", "DROP DATABASE d");
+    printed(&backup(&node, &[], &directory));
+    kept.iter().for_each(|path| assert_kept(path));
+}
+
+#[test]
+fn backup_does_not_follow_symbolic_links() {
+    let node = node_with_point();
+    let directory = node.data().join("backup");
+    printed(&backup(&node, &[], &directory));
+    let outside = put(node.data().join("outside/1/000000001.tsm"));
+    symlink(node.data().join("outside"), directory.join("data/999")).expect("linked");
+    assert!(failure(&backup(&node, &[], &directory)).contains("symbolic link"));
+    assert_kept(&outside);
+}
+
+#[test]
+fn portable_backup_only_adds_files() {
+    let node = node_with_point();
+    let directory = node.data().join("backup");
+    let now = chrono::Utc::now();
+    let times = (0..60).map(|seconds| now + chrono::TimeDelta::seconds(seconds));
+    let names = times.map(|time| time.format("%Y%m%dT%H%M%SZ.meta").to_string());
+    let kept: Vec<_> = names.chain(["copy/a.txt".to_owned()]).map(|name| put(directory.join(name))).collect();
+    printed(&backup(&node, &["-portable"], &directory));
+    kept.iter().for_each(|path| assert_kept(path));
+    assert_eq!(tree(&directory).len(), kept.len() + 3, "a manifest, the metadata and one shard are added");
+}
