@@ -5,7 +5,10 @@ use std::net::{ToSocketAddrs, UdpSocket};
 
 use super::Result;
 use super::target::Target;
+use super::work::{PausedPolicy, Work};
 use crate::influxdb::catalogue::{Catalogue, Database, Policy, User};
+use crate::influxql::duration::format_duration_go;
+use crate::influxql::quote_ident;
 use crate::meta::{
     Command, ContinuousQueryRun, Data, Privilege, RetentionPolicyChange, RetentionPolicySpec,
     SubscriptionMode,
@@ -30,7 +33,7 @@ impl Outcome {
 }
 
 /// Databases, policies and users. While a move is under way beside writes, nothing may expire: `is_resting` keeps all for ever.
-pub fn begin(source: &Catalogue, target: &Target, is_resting: bool) -> Result<Outcome> {
+pub fn begin(source: &Catalogue, target: &Target, work: &Work, is_resting: bool) -> Result<Outcome> {
     let (data, mut outcome) = (target.catalogue()?, Outcome::default());
     for database in &source.databases {
         let is_new = data.database(&database.name).is_none();
@@ -40,7 +43,11 @@ pub fn begin(source: &Catalogue, target: &Target, is_resting: bool) -> Result<Ou
         }
         for policy in &database.policies {
             let made = create_policy(&data, target, database, policy, is_new, is_resting, &mut outcome.notes);
-            made.map_err(|error| format!("retention policy {}.{}: {error}", database.name, policy.name))?;
+            let is_created =
+                made.map_err(|error| format!("retention policy {}.{}: {error}", database.name, policy.name))?;
+            if is_created && is_resting && policy.duration != 0 {
+                record_paused(target, work, &database.name, &policy.name)?;
+            }
         }
     }
     for user in &source.users {
@@ -54,6 +61,16 @@ pub fn begin(source: &Catalogue, target: &Target, is_resting: bool) -> Result<Ou
     Ok(outcome)
 }
 
+/// Records a policy after it was created. If the process is killed in between, the policy stays infinite and
+/// `-finish` reports it, which loses no data.
+fn record_paused(target: &Target, work: &Work, database: &str, policy: &str) -> Result<()> {
+    let data = target.catalogue()?;
+    let created = data.retention_policy(database, policy);
+    let paused = created.map(|created| PausedPolicy { cluster: data.cluster_id, policy: created.id.0 });
+    work.update_paused_policies(|all| all.extend(paused))
+}
+
+/// Creates a retention policy unless it exists, and returns whether it did.
 fn create_policy(
     data: &Data,
     target: &Target,
@@ -62,7 +79,7 @@ fn create_policy(
     is_new: bool,
     is_resting: bool,
     notes: &mut Vec<String>,
-) -> Result<()> {
+) -> Result<bool> {
     let wanted = if is_resting { 0 } else { policy.duration };
     if let Some(known) = data.database(&database.name).and_then(|known| known.retention_policy(&policy.name))
     {
@@ -72,7 +89,7 @@ fn create_policy(
                 database.name, policy.name
             ));
         }
-        return Ok(());
+        return Ok(false);
     }
     // One copy is all that a server of InfluxDB has; here a cluster decides.
     let replica_n = Some(policy.replicas).filter(|&replicas| replicas > 1 || data.nodes.len() == 1);
@@ -84,7 +101,7 @@ fn create_policy(
     };
     let make_default = is_new && database.default_policy == policy.name;
     let name = database.name.clone();
-    target.propose(&Command::CreateRetentionPolicy { database: name, spec, make_default }).map(drop)
+    target.propose(&Command::CreateRetentionPolicy { database: name, spec, make_default }).map(|_| true)
 }
 
 fn create_user(target: &Target, user: &User) -> Result<()> {
@@ -115,7 +132,7 @@ fn create_user(target: &Target, user: &User) -> Result<()> {
 
 /// What acts by itself begins: continuous queries, subscriptions, and retention where it rested. Windows that ended before
 /// `computed_until` were computed by the source.
-pub fn finish(source: &Catalogue, target: &Target, computed_until: i64) -> Result<Outcome> {
+pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: i64) -> Result<Outcome> {
     let (data, mut outcome) = (target.catalogue()?, Outcome::default());
     for database in &source.databases {
         let Some(known) = data.database(&database.name) else {
@@ -144,14 +161,7 @@ pub fn finish(source: &Catalogue, target: &Target, computed_until: i64) -> Resul
         }
         for policy in &database.policies {
             let Some(info) = known.retention_policy(&policy.name) else { continue };
-            if info.duration == 0 && policy.duration != 0 {
-                let change = RetentionPolicyChange {
-                    duration: Some(policy.duration),
-                    ..RetentionPolicyChange::default()
-                };
-                let (database, name) = (database.name.clone(), policy.name.clone());
-                target.propose(&Command::AlterRetentionPolicy { database, name, change })?;
-            }
+            resume_retention(target, work, &data, &database.name, policy, &mut outcome.notes)?;
             for subscription in &policy.subscriptions {
                 let name = format!("subscription {} of {}.{}", subscription.name, database.name, policy.name);
                 if info.subscriptions.iter().any(|known| known.name == subscription.name) {
@@ -177,6 +187,43 @@ pub fn finish(source: &Catalogue, target: &Target, computed_until: i64) -> Resul
         }
     }
     Ok(outcome)
+}
+
+/// Gives a paused retention policy the source's duration. Any other policy stays unchanged, because a shorter
+/// duration would delete the target's own data.
+fn resume_retention(
+    target: &Target,
+    work: &Work,
+    data: &Data,
+    database: &str,
+    policy: &Policy,
+    notes: &mut Vec<String>,
+) -> Result<()> {
+    let Some(current) = data.retention_policy(database, &policy.name) else { return Ok(()) };
+    let id = PausedPolicy { cluster: data.cluster_id, policy: current.id.0 };
+    let is_paused = work.paused_policies()?.contains(&id);
+    if current.duration == 0 && policy.duration != 0 {
+        if is_paused {
+            let change = RetentionPolicyChange { duration: Some(policy.duration), ..Default::default() };
+            let (database, name) = (database.to_owned(), policy.name.clone());
+            target.propose(&Command::AlterRetentionPolicy { database, name, change })?;
+        } else {
+            notes.push(format!(
+                "retention policy {database}.{} stays infinite, because {} has no record that move-in \
+                 created it. To delete old data as the source does, run: ALTER RETENTION POLICY {} ON {} \
+                 DURATION {}",
+                policy.name,
+                work.path().display(),
+                quote_ident(&policy.name),
+                quote_ident(database),
+                format_duration_go(policy.duration)
+            ));
+        }
+    }
+    if is_paused {
+        work.update_paused_policies(|all| all.retain(|paused| *paused != id))?;
+    }
+    Ok(())
 }
 
 /// Whether a destination is the server itself: it would send every point to itself for ever.

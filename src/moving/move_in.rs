@@ -40,6 +40,7 @@ SOURCE is the folder of a stopped influxd (with meta, data and wal), its configu
             Databases, retention policies and users alone: the values come later.
     -finish
             With -host: continuous queries, subscriptions and retention begin, which rested until now.
+            Use the same work directory as before: it records which retention policies may be changed.
     -username <name>, -password <password>
             An administrator of that server; also from INFLUX_USERNAME and INFLUX_PASSWORD.
     -unsafeSsl
@@ -147,7 +148,7 @@ fn run(options: &Options) -> Result<bool> {
     let is_beside_writes = server.is_none();
     let mut is_whole = true;
     if options.is_catalogue {
-        is_whole = tell(catalogue::begin(&source.catalogue, &target, is_beside_writes)?);
+        is_whole = tell(catalogue::begin(&source.catalogue, &target, &work, is_beside_writes)?);
     } else if !options.is_finish {
         report::plan(&source, Some(target.room()?), workers);
         let moving = Move { source: &source, target: &target, work: &work, workers };
@@ -155,9 +156,10 @@ fn run(options: &Options) -> Result<bool> {
     }
     if !is_beside_writes && !options.is_catalogue || options.is_finish {
         let computed_until = if is_beside_writes { now_ns() } else { source.written_at };
-        is_whole &= tell(catalogue::finish(&source.catalogue, &target, computed_until)?);
+        is_whole &= tell(catalogue::finish(&source.catalogue, &target, &work, computed_until)?);
     } else if is_beside_writes {
         println!("continuous queries, subscriptions and retention rest until `move-in -finish`");
+        println!("run it with the same work directory, {}", folder.display());
     }
     if let Some(server) = server {
         server.stop()?;
@@ -194,7 +196,8 @@ impl Move<'_> {
     fn values(&self, is_resting: bool, folder: &Path) -> Result<bool> {
         let before = self.source.fingerprint();
         self.work.begin(self.target.catalogue()?.cluster_id)?;
-        let mut is_whole = tell(catalogue::begin(&self.source.catalogue, self.target, is_resting)?);
+        let mut is_whole =
+            tell(catalogue::begin(&self.source.catalogue, self.target, self.work, is_resting)?);
         is_whole &= self.source.missing.is_empty();
         self.source.missing.iter().for_each(|missing| println!("MISSING: {missing}"));
         let filled = self.source.groups.iter().filter(|group| group.files().next().is_some());

@@ -272,16 +272,16 @@ impl Restore<'_> {
         let known = self.target.catalogue()?;
         for database in &self.source.databases {
             let Some(there) = known.database(&database.name) else { continue };
-            for query in &database.continuous_queries {
-                if !there.continuous_queries.iter().any(|known| known.name == query.name) {
-                    self.target.execute(&query.query)?;
-                }
+            let is_new = |name: &str| !there.continuous_queries.iter().any(|known| known.name == name);
+            for query in database.continuous_queries.iter().filter(|query| is_new(&query.name)) {
+                self.target.execute(&query.query)?;
             }
+            // An existing query keeps its progress. Otherwise it would overwrite its results for old windows.
             let runs: Vec<_> = self
                 .source
                 .continuous_query_runs
                 .iter()
-                .filter(|run| run.database == database.id)
+                .filter(|run| run.database == database.id && is_new(&run.name))
                 .map(|run| crate::meta::ContinuousQueryRun { database: there.id, ..run.clone() })
                 .collect();
             if !runs.is_empty() {

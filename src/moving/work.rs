@@ -40,6 +40,16 @@ pub struct Record {
 coded_struct!(Moved { measurement, values, sum, left_out });
 coded_struct!(Record { fingerprint, measurements, lost, notes, bytes, has_strays });
 
+/// A retention policy that `move-in` created with an infinite duration, which `-finish` may therefore change.
+/// Ids are never reused, so a policy that was dropped and created again does not match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PausedPolicy {
+    pub cluster: u64,
+    pub policy: u64,
+}
+
+coded_struct!(PausedPolicy { cluster, policy });
+
 pub struct Work {
     directory: OwnedDirectory,
     /// Who gets what stays when it is done.
@@ -61,6 +71,7 @@ impl Drop for Work {
 const MARKER: &str = ".tidemark-work";
 const LOCK: &str = "lock";
 const TARGET: &str = "target";
+const PAUSED: &str = "paused";
 
 /// Every file that `move-in`, `move-out` and `restore` create in a work directory must be listed here.
 fn layout() -> Layout {
@@ -68,7 +79,7 @@ fn layout() -> Layout {
     // See `Piece::name`. Its last part is a time in nanoseconds, so a date such as 2024-10-15 does not match.
     let piece = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
-        r"lock|target(\.tmp)?|server\.log|server/socket".to_owned(),
+        r"lock|(target|paused)(\.tmp)?|server\.log|server/socket".to_owned(),
         format!(r"{piece}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         format!(r"({piece}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
     ];
@@ -133,6 +144,22 @@ impl Work {
         self.save(&format!("{name}.record"), record)
     }
 
+    pub fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
+        let path = self.path().join(PAUSED);
+        match fs::read(&path) {
+            Ok(bytes) => coded::whole(&bytes).map_err(|error| named(&path)(error.0)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(named(&path)(error)),
+        }
+    }
+
+    /// Changes the list of paused policies durably.
+    pub fn update_paused_policies(&self, update: impl FnOnce(&mut Vec<PausedPolicy>)) -> Result<()> {
+        let mut paused = self.paused_policies()?;
+        update(&mut paused);
+        self.save(PAUSED, &paused)
+    }
+
     fn save(&self, name: &str, value: &impl Coded) -> Result<()> {
         let (path, beside) = (self.path().join(name), self.path().join(format!("{name}.tmp")));
         let mut file = File::create(&beside).map_err(named(&beside))?;
@@ -158,9 +185,12 @@ impl Work {
         Ok(Some(path))
     }
 
-    /// Deletes the work files after a successful run.
+    /// Deletes the work files after a successful run. The list of paused policies stays until it is empty.
     pub fn remove(self) -> Result<()> {
-        self.directory.remove()
+        match self.paused_policies()?.is_empty() {
+            true => self.directory.remove(),
+            false => self.directory.delete("", |name| name != PAUSED && name != LOCK),
+        }
     }
 }
 

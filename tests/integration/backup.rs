@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::cluster::three_nodes;
 use crate::kill::seed;
 use crate::oracle::random::number;
-use crate::support::{Load, Node};
+use crate::support::{Load, Node, wait_until};
 
 /// A command on the folders of a node.
 pub fn command(node: &Node, arguments: &[&str]) -> Command {
@@ -207,4 +207,24 @@ fn a_whole_cluster_is_copied_from_any_node_and_goes_back_into_one_of_another_siz
     assert!(String::from_utf8_lossy(&refused.stderr).contains("-backup COPY"));
     let moved = printed(&tidemarkd(&node, &["move-out", "-backup", place, out]));
     assert!(moved.contains("two.autogen: 784 values"), "{moved}");
+}
+
+#[test]
+fn restore_keeps_the_progress_of_an_existing_continuous_query() {
+    let mut node = Node::start("[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"100ms\"");
+    let client = node.client();
+    client.query("", "CREATE DATABASE d");
+    let select = "SELECT mean(v) INTO n FROM m GROUP BY time(1s)";
+    client.query("", &format!("CREATE CONTINUOUS QUERY q ON d BEGIN {select} END"));
+    let progress = || client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
+    wait_until("the query has run", || progress().contains("\"q\""));
+    printed(&tidemarkd(&node, &["backup", "-host", &client.address, "backup"]));
+    let backed_up = progress();
+    wait_until("the query has run again", || progress() != backed_up);
+    node.stop();
+    node.configuration = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false".to_owned();
+    node.start_again();
+    let before = progress();
+    printed(&tidemarkd(&node, &["restore", "-host", &client.address, "backup"]));
+    assert_eq!(progress(), before);
 }

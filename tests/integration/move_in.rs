@@ -312,3 +312,25 @@ fn what_root_moves_in_belongs_to_whom_the_folder_belongs_to() {
     }
     assert!(files > 10, "{files}");
 }
+
+#[test]
+fn an_existing_infinite_policy_is_not_shortened() {
+    let mut node = Node::start("[engine]\ncores = 1");
+    let source_directory = node.data().join("source");
+    source(&source_directory);
+    let (from, client) = (source_directory.to_str().expect("text"), node.client());
+    client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
+    let check = || {
+        let policies = client.query("plant", "SHOW RETENTION POLICIES");
+        assert!(policies.contains(r#"["year long","0s","168h0m0s",1,true]"#), "{policies}");
+    };
+    printed(&tidemarkd(&node, &["move-in", "-host", &client.address, "-catalogue", from]));
+    let finished = printed(&tidemarkd(&node, &["move-in", "-host", &client.address, "-finish", from]));
+    check();
+    assert!(finished.contains(r#"ALTER RETENTION POLICY "year long" ON plant DURATION 8760h"#), "{finished}");
+    node.stop();
+    let moved = tidemarkd(&node, &["move-in", from]);
+    assert!(String::from_utf8_lossy(&moved.stdout).contains("stays infinite"), "{moved:?}");
+    node.start_again();
+    check();
+}
