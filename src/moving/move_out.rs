@@ -2,7 +2,8 @@
 //! shard. It makes all else itself.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
 use futures_lite::future::block_on;
@@ -10,10 +11,11 @@ use tidemark_engine::compact::whole::whole_file;
 use tidemark_engine::disk::plain::PlainDisk;
 
 use super::backup::{catalogue_of, has_all};
+use super::directory::{create_private_directory, write_private};
 use super::flags::Flags;
 use super::influxdb_files;
 use super::own_server::OwnServer;
-use super::owner::create_folder;
+use super::owner::{Owner, create_folder};
 use super::target::{Patience, Target};
 use super::work::Work;
 use super::{Result, named};
@@ -99,29 +101,51 @@ fn of_backup(backup: &Path, folder: &Path) -> Result<bool> {
     let is_whole = has_all(backup, &data);
     // The backup stays as it is: what is made on the way stands beside the result.
     let scratch = folder.join("on-the-way");
-    create_folder(&scratch).map_err(named(&scratch))?;
+    create_output(folder)?;
+    create_private_directory(&scratch).map_err(named(&scratch))?;
     write(&data, backup, &scratch, folder)?;
     fs::remove_dir_all(&scratch).map_err(named(&scratch))?;
     Ok(is_whole)
 }
 
 fn refuse_full(folder: &Path) -> Result<()> {
-    let is_empty = fs::read_dir(folder).map_or(true, |mut entries| entries.next().is_none());
+    let is_empty = match fs::read_dir(folder) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) if error.kind() == ErrorKind::NotFound => true,
+        Err(error) => return Err(named(folder)(error)),
+    };
     if is_empty { Ok(()) } else { Err(format!("{} is not empty", folder.display())) }
 }
 
+/// Creates the output directory with private `meta` and `data` subdirectories. Returns who is to own them.
+fn create_output(folder: &Path) -> Result<Option<Owner>> {
+    folder.parent().map_or(Ok(None), create_folder).map_err(named(folder))?;
+    let owner = Owner::of(folder);
+    for path in [folder, &folder.join("meta"), &folder.join("data")] {
+        create_private_directory(path).map_err(named(path))?;
+        owner.map_or(Ok(()), |owner| owner.take(path)).map_err(named(path))?;
+    }
+    Ok(owner)
+}
+
+/// Returns the name of a database or retention policy as a directory name. The server refuses names that are
+/// paths, but a corrupt backup may have one, which would lead out of the output directory.
+fn directory_name(name: &str) -> Result<&str> {
+    match Path::new(name).components().next() {
+        Some(Component::Normal(first)) if first == name => Ok(name),
+        _ => Err(format!("the metadata has an invalid name: {name:?}")),
+    }
+}
+
 fn write(data: &Data, root: &Path, scratch: &Path, folder: &Path) -> Result<()> {
-    let owner = create_folder(folder).map_err(named(folder))?;
+    let owner = create_output(folder)?;
     let scratch = std::path::absolute(scratch).map_err(named(scratch))?;
     let written = write_values(data, root, &scratch.to_string_lossy(), folder)?;
     for (database, policy, values) in &written {
         println!("{database}.{policy}: {values} values");
     }
     let (catalogue, locked_out) = catalogue(data)?;
-    let meta = folder.join("meta");
-    fs::create_dir_all(&meta).map_err(named(&meta))?;
-    let path = meta.join("meta.db");
-    fs::write(&path, catalogue.to_bytes()).map_err(named(&path))?;
+    write_private(&folder.join("meta/meta.db"), &catalogue.to_bytes())?;
     if !locked_out.is_empty() {
         println!(
             "influxd cannot check the passwords that these users got here, set new ones: {}",
@@ -152,8 +176,11 @@ pub fn write_values(
                     let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
                     files.extend(file);
                 }
-                let place =
-                    folder.join("data").join(&database.name).join(&policy.name).join(group.id.0.to_string());
+                let place = folder
+                    .join("data")
+                    .join(directory_name(&database.name)?)
+                    .join(directory_name(&policy.name)?)
+                    .join(group.id.0.to_string());
                 fs::create_dir_all(&place).map_err(named(&place))?;
                 sum += block_on(influxdb_files::write(&disk, &files, &place))?;
                 for made in files.iter().filter(|file| !file.starts_with("data/")) {

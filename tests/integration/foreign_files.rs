@@ -5,6 +5,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use std::sync::Arc;
+
+use tidemark::meta::codec::{decode_data, encode_data};
 
 use crate::backup::{printed, tidemarkd};
 use crate::move_in::weeks;
@@ -159,4 +162,17 @@ fn portable_backup_only_adds_files() {
     printed(&backup(&node, &["-portable"], &directory));
     kept.iter().for_each(|path| assert_kept(path));
     assert_eq!(tree(&directory).len(), kept.len() + 3, "a manifest, the metadata and one shard are added");
+}
+
+#[test]
+fn move_out_does_not_write_outside_its_directory() {
+    let node = node_with_point();
+    let directory = node.data().join("backup");
+    printed(&backup(&node, &[], &directory));
+    let path = directory.join("catalogue");
+    let mut metadata = decode_data(&fs::read(&path).expect("readable")).expect("valid");
+    Arc::make_mut(&mut metadata.databases[0]).name = "../../escaped".to_owned();
+    fs::write(&path, encode_data(&metadata)).expect("written");
+    assert!(failure(&tidemarkd(&node, &["move-out", "-backup", "backup", "out"])).contains("invalid name"));
+    assert!(!node.data().join("escaped").exists());
 }
