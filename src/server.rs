@@ -24,7 +24,6 @@ mod tls;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -393,11 +392,11 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
 
 /// Refuses an address that another process listens on. The kernel takes down the rings of a process that was killed a
 /// little after its end, and its sockets with them: a node that is started again at once has to wait for that.
-fn wait_until_free(
-    check: fn(SocketAddr) -> std::io::Result<()>,
-    address: SocketAddr,
+fn wait_until_free<A: Copy, T>(
+    check: impl Fn(A) -> std::io::Result<T>,
+    address: A,
     wait_max: Duration,
-) -> std::io::Result<()> {
+) -> std::io::Result<T> {
     let deadline = Instant::now() + wait_max;
     loop {
         match check(address) {
@@ -430,7 +429,9 @@ fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAdd
         let path = &config.http.bind_socket;
         let mode = u32::from_str_radix(config.http.unix_socket_permissions.trim_start_matches("0o"), 8);
         let group = resources::group_id(&config.http.unix_socket_group)?;
-        let socket: Result<OwnedFd, _> = uring::bind_unix(path, mode.unwrap_or(0o777), group);
+        let mode = mode.unwrap_or(0o777);
+        let bind = |path| uring::bind_unix(path, mode, group);
+        let socket = wait_until_free(bind, path.as_path(), TAKEN_ADDRESS_WAIT_MAX);
         // One core accepts and hands over to the others.
         sockets[0].unix = Some(socket.map_err(|error| format!("{}: {error}", path.display()))?);
     }

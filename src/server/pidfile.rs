@@ -1,38 +1,57 @@
 //! The file with this process's number.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::Write;
+use std::io::{Read, Seek, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+/// More than any process id with its line ending.
+const PID_BYTES_MAX: u64 = 16;
 
 /// Locked as long as the process uses it, and removed at its end.
 pub struct Pidfile {
     path: PathBuf,
-    _locked: File,
+    locked: File,
 }
 
 impl Pidfile {
     /// Refuses a file that another running server holds; that of one which was killed is written anew.
+    /// Also refuses a symbolic link, and a file that holds anything but a process id.
     pub fn write(path: &Path) -> Result<Self, String> {
         let told = |error: std::io::Error| format!("write pid file: {}: {error}", path.display());
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(told)?;
         }
-        let mut file =
-            OpenOptions::new().create(true).truncate(false).write(true).open(path).map_err(told)?;
+        let foreign = || format!("{} exists and is not a pid file: name another path", path.display());
+        if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
+            return Err(foreign());
+        }
+        let mut options = OpenOptions::new();
+        options.create(true).truncate(false).read(true).write(true).custom_flags(libc::O_NOFOLLOW);
+        let mut file = options.open(path).map_err(told)?;
         // SAFETY: the descriptor is open as long as `file`.
         if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
             return Err(format!("the pid file {} belongs to a server that runs", path.display()));
         }
-        file.set_len(0).map_err(told)?;
+        let mut content = Vec::new();
+        let length = (&file).take(PID_BYTES_MAX).read_to_end(&mut content).map_err(told)?;
+        if length as u64 == PID_BYTES_MAX || !content.trim_ascii().iter().all(u8::is_ascii_digit) {
+            return Err(foreign());
+        }
+        file.set_len(0).and_then(|()| file.rewind()).map_err(told)?;
         file.write_all(std::process::id().to_string().as_bytes()).map_err(told)?;
-        Ok(Self { path: path.to_owned(), _locked: file })
+        Ok(Self { path: path.to_owned(), locked: file })
     }
 }
 
 impl Drop for Pidfile {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        // Another process may have replaced the file.
+        let inode = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        if fs::symlink_metadata(&self.path).map(inode).ok() == self.locked.metadata().map(inode).ok() {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 

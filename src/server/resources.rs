@@ -83,6 +83,7 @@ impl Folders {
         let told = |what: &str, path: &Path, error: io::Error| format!("{what} {}: {error}", path.display());
         let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
         refuse_influxdb(&data, &meta)?;
+        refuse_backup(&data, &meta)?;
         for folder in [&data, &meta] {
             create_root(folder).map_err(|error| told("cannot create", folder, error))?;
         }
@@ -132,6 +133,17 @@ fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
         "{} belongs to an InfluxDB, whose files are not read in place: name new folders as meta.dir and data.dir, stop \
          influxd, and take over what it has with `tidemarkd move-in FOLDER`",
         found.display()
+    ))
+}
+
+/// A backup has the layout of a data directory. A server would treat its shards as leftovers.
+fn refuse_backup(data: &Path, meta: &Path) -> Result<(), String> {
+    if has_catalogue(meta) || !data.join("catalogue").is_file() {
+        return Ok(());
+    }
+    Err(format!(
+        "{0} is a backup, not a data directory: set data.dir to a new directory and run `tidemarkd restore {0}`",
+        data.display()
     ))
 }
 

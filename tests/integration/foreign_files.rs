@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use tidemark::meta::codec::{decode_data, encode_data};
 
 use crate::backup::{printed, tidemarkd};
 use crate::move_in::weeks;
-use crate::support::Node;
+use crate::support::{Node, wait_until};
 
 pub const ONE_CORE: &str = "[engine]\ncores = 1";
 
@@ -175,4 +176,50 @@ fn move_out_does_not_write_outside_its_directory() {
     fs::write(&path, encode_data(&metadata)).expect("written");
     assert!(failure(&tidemarkd(&node, &["move-out", "-backup", "backup", "out"])).contains("invalid name"));
     assert!(!node.data().join("escaped").exists());
+}
+
+#[test]
+fn a_pid_file_does_not_replace_another_file() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = put(directory.path().join("tidemark.conf"));
+    let path = file.clone();
+    let log = Node::refusal_prepared(ONE_CORE, move |command| _ = command.arg("-pidfile").arg(&path));
+    assert!(log.contains("is not a pid file"), "{log}");
+    assert_kept(&file);
+}
+
+#[test]
+fn a_unix_socket_is_replaced_only_if_it_is_stale() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("socket");
+    let configuration = format!("unix-socket-enabled = true\nbind-socket = {path:?}\n{ONE_CORE}");
+    let listener = UnixListener::bind(&path).expect("bound");
+    assert!(Node::refusal(&configuration).contains("in use by another process"));
+    UnixStream::connect(&path).expect("the listener still has its path");
+    drop(listener);
+    let _node = Node::start(&configuration);
+    UnixStream::connect(&path).expect("the server has the path");
+}
+
+#[test]
+fn a_server_does_not_start_on_a_backup() {
+    let node = node_with_point();
+    let directory = node.data().join("backup");
+    printed(&backup(&node, &[], &directory));
+    let (before, path) = (tree(&directory), directory.clone());
+    let log = Node::refusal_prepared(ONE_CORE, move |command| _ = command.env("TIDEMARK_DATA_DIR", &path));
+    assert!(log.contains("tidemarkd restore"), "{log}");
+    assert_eq!(tree(&directory), before);
+}
+
+#[test]
+fn removing_a_hint_journal_keeps_other_files() {
+    let mut node = Node::start(ONE_CORE);
+    node.stop();
+    // The number of a core that the node does not have, so the journal is merged into another and removed.
+    let file = put(node.data().join("data/hints/gaps/2024/a.jpg"));
+    node.start_again();
+    wait_until("the journal is merged", || node.data().join("data/hints/gaps/0").exists());
+    node.stop();
+    assert_kept(&file);
 }

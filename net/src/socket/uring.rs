@@ -84,11 +84,19 @@ pub fn bind_udp(address: SocketAddr, read_buffer_bytes: usize) -> io::Result<Own
 }
 
 /// A bound unix socket that does not listen yet; a stale socket file is replaced. With a group id, the file is that
-/// group's.
+/// group's. Fails with `AddrInUse` if another process has bound the path.
 pub fn bind_unix(path: &Path, mode: u32, group: Option<u32>) -> io::Result<OwnedFd> {
     use std::os::unix::fs::{FileTypeExt, PermissionsExt};
     match std::fs::symlink_metadata(path) {
-        Ok(found) if found.file_type().is_socket() => std::fs::remove_file(path)?,
+        Ok(found) if found.file_type().is_socket() => {
+            // A datagram socket cannot connect to a stream socket, so its owner notices nothing. The error tells
+            // a stale file from a bound socket, even from one that does not listen yet.
+            match std::os::unix::net::UnixDatagram::unbound()?.connect(path) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path)?,
+                Err(error) if error.raw_os_error() != Some(libc::EPROTOTYPE) => return Err(error),
+                _ => return Err(io::Error::new(io::ErrorKind::AddrInUse, "in use by another process")),
+            }
+        }
         Ok(_) => {
             return Err(io::Error::new(
                 io::ErrorKind::AlreadyExists,

@@ -111,6 +111,16 @@ impl Node {
         Self::stopped(configuration).refused()
     }
 
+    /// As [`refusal`](Self::refusal), with other arguments or variables.
+    pub fn refusal_prepared(
+        configuration: &str,
+        prepare: impl Fn(&mut Command) + Send + Sync + 'static,
+    ) -> String {
+        let mut node = Self::stopped(configuration);
+        node.prepare = Box::new(prepare);
+        node.refused()
+    }
+
     /// The same of one that is to join a member, with this port for other nodes.
     pub fn refusal_to_join(bind_address: &str, member: &str) -> String {
         let mut node = Self::stopped("");
@@ -129,7 +139,9 @@ impl Node {
                 Some(status) => break status,
                 None => std::thread::sleep(Duration::from_millis(10)),
             }
-            assert!(begun.elapsed() < START_MAX, "neither started nor refused:\n{}", node.log());
+            let log = std::fs::read_to_string(node.folder.path().join("log")).unwrap_or_default();
+            assert!(!log.contains("tidemarkd is ready"), "it started");
+            assert!(begun.elapsed() < START_MAX, "neither started nor refused:\n{log}");
         };
         node.child = None;
         assert!(!status.success(), "it ended well:\n{}", node.log());
