@@ -21,6 +21,7 @@ mod signals;
 pub mod start;
 mod supervisor;
 mod tls;
+mod wal_link;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tidemark_engine::disk::uring::{create_root, sync_folder};
 
+use super::wal_link::{claim_wal, link_wal, wal_ids};
 use crate::config::Config;
 use crate::runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
 
@@ -100,6 +101,7 @@ impl Folders {
                 place.display()
             ));
         }
+        claim_wal(&link)?;
         Ok(Self { data, meta, _lock: lock })
     }
 
@@ -107,13 +109,6 @@ impl Folders {
     pub fn wal_ids(&self) -> Vec<u64> {
         wal_ids(&self.data.join("wal"))
     }
-}
-
-fn wal_ids(folder: &Path) -> Vec<u64> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut ids: Vec<u64> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    ids.sort_unstable();
-    ids
 }
 
 fn has_catalogue(meta: &Path) -> bool {
@@ -175,44 +170,6 @@ fn lock(folder: &Path) -> Result<fs::File, String> {
     Ok(file)
 }
 
-/// The engine keeps WALs below its folder; another place is a link there. Who moved the WAL has named its new place: the link
-/// follows where the old one has nothing left and the new one has it all.
-fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
-    let told = |error: io::Error| format!("{}: {error}", link.display());
-    let wal = fs::canonicalize(wal).map_err(|error| format!("{}: {error}", wal.display()))?;
-    let is_empty = wal_ids(&wal).is_empty() && !is_new;
-    if fs::canonicalize(link).is_ok_and(|known| known == wal) {
-        if is_empty {
-            return Err(format!(
-                "the WAL of this data was in {}, which is empty now: is its disk mounted? (A folder named 0 in it starts \
-                 without what the WAL held.)",
-                wal.display()
-            ));
-        }
-        return Ok(());
-    }
-    let before = match fs::symlink_metadata(link) {
-        Err(_) => None,
-        Ok(about) if about.is_symlink() => Some(fs::read_link(link).map_err(told)?),
-        Ok(_) => Some(link.to_owned()),
-    };
-    if let Some(before) = before {
-        if !wal_ids(link).is_empty() || is_empty {
-            return Err(format!(
-                "data.wal-dir is {}, but the WAL of this data is in {}: move what is in there, or set the key back",
-                wal.display(),
-                before.display()
-            ));
-        }
-        match before == link {
-            true => fs::remove_dir(link),
-            false => fs::remove_file(link),
-        }
-        .map_err(told)?;
-    }
-    std::os::unix::fs::symlink(&wal, link).map_err(told)
-}
-
 /// The id of a group of users named in the configuration, by name or number; `None` for an empty text.
 pub fn group_id(group: &str) -> Result<Option<u32>, String> {
     if group.is_empty() {
@@ -271,32 +228,6 @@ mod tests {
         let mut all: Vec<u64> = (0..2).flat_map(|core| wals_replayed(core, 2, &found)).collect();
         all.sort_unstable();
         assert_eq!(all, found);
-    }
-
-    #[test]
-    fn a_wal_that_was_moved_is_found_where_the_configuration_says() {
-        let folder = tempfile::tempdir().unwrap();
-        let place = |name: &str| folder.path().join(name);
-        let link = place("wal");
-        for name in ["old/0", "new", "wal/0"] {
-            fs::create_dir_all(place(name)).unwrap();
-        }
-        // From below the data folder to another disk.
-        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move what is in there"));
-        fs::rename(link.join("0"), place("new/0")).unwrap();
-        link_wal(&link, &place("new"), false).unwrap();
-        assert_eq!(wal_ids(&link), [0]);
-        // On to the next one, with its folder.
-        fs::remove_dir_all(place("old")).unwrap();
-        fs::rename(place("new"), place("old")).unwrap();
-        link_wal(&link, &place("old"), false).unwrap();
-        assert_eq!(wal_ids(&link), [0]);
-        // A disk that is not mounted is not a WAL without entries.
-        fs::rename(place("old"), place("unmounted")).unwrap();
-        fs::create_dir(place("new")).unwrap();
-        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move what is in there"));
-        fs::create_dir(place("old")).unwrap();
-        assert!(link_wal(&link, &place("old"), false).unwrap_err().contains("is its disk mounted?"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod clients;
 mod cluster;
 mod console;
 mod continuous_query;
+mod copies;
 mod foreign_files;
 mod full;
 mod hangup;

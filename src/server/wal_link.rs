@@ -1,0 +1,207 @@
+//! The symbolic link from the data directory to a WAL directory elsewhere (`data.wal-dir`).
+//!
+//! A copy of a data directory still links to the original's WAL. To tell which WAL belongs to which data
+//! directory, every startup writes the same stamp into both: a new random number and the data directory's
+//! path. Equal stamps show that both directories were last used by the same run of a server.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The stamp's file name in the data directory, and in the WAL directory.
+const DATA_STAMP: &str = "wal-stamp";
+const WAL_STAMP: &str = "tidemark-stamp";
+
+/// Returns the ids of the WALs in a directory, in ascending order.
+pub fn wal_ids(folder: &Path) -> Vec<u64> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    // A WAL is a directory named after a core. Anything else, such as a copy named after a date, is not
+    // replayed or emptied.
+    let id_of = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        let id: u16 = name.parse().ok()?;
+        (id.to_string() == name && entry.path().is_dir()).then_some(id.into())
+    };
+    let mut ids: Vec<u64> = entries.filter_map(id_of).collect();
+    ids.sort_unstable();
+    ids
+}
+
+/// Points `link` at the directory `wal`. An existing link is changed only if the WAL was moved or copied
+/// there, since the server would otherwise start without acknowledged writes. `is_new`: there is no data yet.
+pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
+    let told = |error: io::Error| format!("{}: {error}", link.display());
+    let wal = fs::canonicalize(wal).map_err(|error| format!("{}: {error}", wal.display()))?;
+    let is_empty = wal_ids(&wal).is_empty() && !is_new;
+    if fs::canonicalize(link).is_ok_and(|known| known == wal) {
+        if is_empty {
+            return Err(format!(
+                "the WAL of this data was in {}, which is empty now: is its disk mounted? (A folder named 0 in it starts \
+                 without what the WAL held.)",
+                wal.display()
+            ));
+        }
+        return Ok(());
+    }
+    let before = match fs::symlink_metadata(link) {
+        Err(_) => None,
+        Ok(about) if about.is_symlink() => Some(fs::read_link(link).map_err(told)?),
+        Ok(_) => Some(link.to_owned()),
+    };
+    if let Some(before) = before {
+        let is_link = before != link;
+        if is_empty || !(wal_ids(link).is_empty() || is_link && is_copy(link, &wal)) {
+            let advice = match is_link {
+                true => format!(
+                    ". If this data directory is a copy, leave the original's WAL where it is: copy it to {}, and \
+                     remove the link {}",
+                    wal.display(),
+                    link.display()
+                ),
+                false => String::new(),
+            };
+            return Err(format!(
+                "data.wal-dir is {}, but the WAL of this data is in {}: move what is in there, or set the key \
+                 back{advice}",
+                wal.display(),
+                before.display()
+            ));
+        }
+        if is_link { fs::remove_file(link) } else { fs::remove_dir(link) }.map_err(told)?;
+    }
+    std::os::unix::fs::symlink(&wal, link).map_err(told)
+}
+
+/// Returns whether `wal` is a copy of the WAL of the data directory that contains `link`.
+fn is_copy(link: &Path, wal: &Path) -> bool {
+    let stamp = fs::read(link.with_file_name(DATA_STAMP)).ok().filter(|stamp| !stamp.is_empty());
+    if stamp.is_some() && stamp == fs::read(wal.join(WAL_STAMP)).ok() {
+        return true;
+    }
+    // Earlier releases wrote no stamps.
+    let ids = wal_ids(link);
+    let is_same = |id: &u64| same_content(&link.join(id.to_string()), &wal.join(id.to_string()));
+    ids == wal_ids(wal) && ids.iter().all(|id| is_same(id).unwrap_or(false))
+}
+
+/// Compares two files or directory trees.
+fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
+    if one.is_dir() {
+        for entry in fs::read_dir(one)? {
+            let name = entry?.file_name();
+            if !same_content(&one.join(&name), &other.join(&name))? {
+                return Ok(false);
+            }
+        }
+        return Ok(fs::read_dir(one)?.count() == fs::read_dir(other)?.count());
+    }
+    let (mut one, mut other) = (BufReader::new(File::open(one)?), BufReader::new(File::open(other)?));
+    loop {
+        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+        let length = left.len().min(right.len());
+        if length == 0 || left[..length] != right[..length] {
+            return Ok(left.is_empty() && right.is_empty());
+        }
+        one.consume(length);
+        other.consume(length);
+    }
+}
+
+/// Stamps the linked WAL for this run. Fails if another data directory still uses it, because this server
+/// would delete segments that the other one needs.
+pub fn claim_wal(link: &Path) -> Result<(), String> {
+    if !link.is_symlink() {
+        return Ok(());
+    }
+    let describe = |error: io::Error| format!("{}: {error}", link.display());
+    let data = fs::canonicalize(link.with_file_name(".")).map_err(describe)?;
+    if let Some(owner) = stamped_data_directory(link)
+        && !same_inode(&owner, &data)
+        && same_inode(&owner.join("wal"), link)
+    {
+        return Err(format!(
+            "the WAL in {} belongs to the data directory {}: copy the WAL and set data.wal-dir to the copy. If that \
+             data directory is no longer used, remove its link {}",
+            fs::canonicalize(link).map_err(describe)?.display(),
+            owner.display(),
+            owner.join("wal").display()
+        ));
+    }
+    // A server must start on a full disk, so that data can be dropped.
+    if let Err(error) = write_stamps(&data, link) {
+        tracing::warn!(%error, "failed to stamp the WAL directory; a copy of this server may need its link reset");
+    }
+    Ok(())
+}
+
+fn stamped_data_directory(wal: &Path) -> Option<PathBuf> {
+    let stamp = fs::read(wal.join(WAL_STAMP)).ok()?;
+    let path = stamp.splitn(2, |&byte| byte == b' ').nth(1)?;
+    Some(std::ffi::OsStr::from_bytes(path).into())
+}
+
+fn same_inode(one: &Path, other: &Path) -> bool {
+    let inode = |path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
+    inode(one).is_some_and(|one| Some(one) == inode(other))
+}
+
+fn write_stamps(data: &Path, wal: &Path) -> io::Result<()> {
+    let mut stamp = format!("{:016x} ", RandomState::new().hash_one(0)).into_bytes();
+    stamp.extend_from_slice(data.as_os_str().as_bytes());
+    // The data directory comes first, so that it stops matching older copies of the WAL in any case.
+    for path in [data.join(DATA_STAMP), wal.join(WAL_STAMP)] {
+        let mut file = File::create(path)?;
+        file.write_all(&stamp)?;
+        file.sync_all()?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wal_that_was_moved_is_found_where_the_configuration_says() {
+        let folder = tempfile::tempdir().unwrap();
+        let place = |name: &str| folder.path().join(name);
+        let link = place("wal");
+        for name in ["old/0", "new", "wal/0"] {
+            fs::create_dir_all(place(name)).unwrap();
+        }
+        // From below the data folder to another disk.
+        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move what is in there"));
+        fs::rename(link.join("0"), place("new/0")).unwrap();
+        link_wal(&link, &place("new"), false).unwrap();
+        assert_eq!(wal_ids(&link), [0]);
+        // On to the next one, with its folder.
+        fs::remove_dir_all(place("old")).unwrap();
+        fs::rename(place("new"), place("old")).unwrap();
+        link_wal(&link, &place("old"), false).unwrap();
+        assert_eq!(wal_ids(&link), [0]);
+        // A disk that is not mounted is not a WAL without entries.
+        fs::rename(place("old"), place("unmounted")).unwrap();
+        fs::create_dir(place("new")).unwrap();
+        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move what is in there"));
+        fs::create_dir(place("old")).unwrap();
+        assert!(link_wal(&link, &place("old"), false).unwrap_err().contains("is its disk mounted?"));
+    }
+
+    #[test]
+    fn without_stamps_only_an_identical_wal_is_a_copy() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for (name, content) in [("original", "ab"), ("older", "a"), ("other", "ac"), ("copy", "ab")] {
+            fs::create_dir_all(path(name).join("0")).unwrap();
+            fs::write(path(name).join("0/segment"), content).unwrap();
+        }
+        link_wal(&path("wal"), &path("original"), true).unwrap();
+        for name in ["older", "other"] {
+            assert!(link_wal(&path("wal"), &path(name), false).unwrap_err().contains("remove the link"));
+        }
+        link_wal(&path("wal"), &path("copy"), false).unwrap();
+    }
+}

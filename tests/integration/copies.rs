@@ -1,0 +1,52 @@
+//! Copies of a stopped server whose WAL is outside its data directory.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::foreign_files::{ONE_CORE, node_with_point};
+use crate::support::Node;
+
+fn copy_of(node: &Node) -> tempfile::TempDir {
+    let copy = tempfile::tempdir().expect("a directory");
+    let status = Command::new("cp").arg("-a").arg(node.data().join(".")).arg(copy.path()).status();
+    assert!(status.expect("cp runs").success());
+    copy
+}
+
+/// Returns the log of a server that refuses the data below `data` with the WAL below `wal`.
+fn refusal(data: &Path, wal: &Path) -> String {
+    let variables = [
+        ("TIDEMARK_META_DIR", data.join("meta")),
+        ("TIDEMARK_DATA_DIR", data.join("data")),
+        ("TIDEMARK_DATA_WAL_DIR", wal.join("wal")),
+    ];
+    Node::refusal_prepared(ONE_CORE, move |command| _ = command.envs(variables.clone()))
+}
+
+#[test]
+fn a_copy_with_its_own_wal_starts_beside_the_original() {
+    let mut original = node_with_point();
+    original.kill();
+    let directory = copy_of(&original);
+    original.start_again();
+    assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
+    let copy = Node::start_in(directory.path(), ONE_CORE);
+    original.kill();
+    original.start_again();
+    assert!(copy.client().query("d", "SELECT v FROM m").contains("[[1,1]]"));
+    assert!(original.client().query("d", "SELECT v FROM m").contains("[[1,1],[2,2]]"));
+}
+
+#[test]
+fn a_server_refuses_an_outdated_wal_and_that_of_its_original() {
+    let mut original = node_with_point();
+    original.kill();
+    let copy = copy_of(&original);
+    let log = refusal(copy.path(), original.data());
+    assert!(log.contains("belongs to the data directory"), "{log}");
+    original.start_again();
+    assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
+    original.kill();
+    let log = refusal(original.data(), copy.path());
+    assert!(log.contains("the WAL of this data is in"), "{log}");
+}
