@@ -1,8 +1,8 @@
 //! `-export`: everything, or one database, as a file that `-import` takes here and in `influx`: statements that make databases and
 //! retention policies, then line protocol.
 
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::path::Path;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -12,6 +12,7 @@ use super::answer::{Series, plain};
 use super::connection::{Ask, Connection};
 use super::flags::Flags;
 use super::format::{Format, SchemaSource, Surroundings, formatter};
+use super::output_file::OutputKind;
 use super::query::schema_source;
 use super::session::Session;
 use crate::influxql::quote_ident;
@@ -26,7 +27,7 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     let told = |error: io::Error| format!("{}: {error}", flags.path);
     let file: Box<dyn Write> = match flags.path.as_str() {
         "" | "-" => Box::new(io::stdout().lock()),
-        path => Box::new(File::create(path).map_err(told)?),
+        path => Box::new(OutputKind::Export.create(Path::new(path)).map_err(told)?),
     };
     let mut out = BufWriter::new(file);
     if flags.compressed {

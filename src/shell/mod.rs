@@ -22,6 +22,7 @@ mod import;
 pub mod interrupt;
 mod names;
 mod output;
+pub mod output_file;
 mod progress;
 mod query;
 mod script;

@@ -2,7 +2,10 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
+
+use super::output_file::OutputKind;
 
 /// What standard output is. One per process.
 pub struct Output {
@@ -24,7 +27,7 @@ impl Output {
             file.flush()?;
         }
         self.file = match path {
-            Some(path) => Some(BufWriter::new(File::create(path)?)),
+            Some(path) => Some(BufWriter::new(OutputKind::Results.create(Path::new(path))?)),
             None => None,
         };
         Ok(())

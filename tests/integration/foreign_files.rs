@@ -12,6 +12,7 @@ use tidemark::meta::codec::{decode_data, encode_data};
 
 use crate::backup::{printed, tidemarkd};
 use crate::move_in::weeks;
+use crate::shell::{import, shell};
 use crate::support::{Node, wait_until};
 
 pub const ONE_CORE: &str = "[engine]\ncores = 1";
@@ -222,4 +223,46 @@ fn removing_a_hint_journal_keeps_other_files() {
     wait_until("the journal is merged", || node.data().join("data/hints/gaps/0").exists());
     node.stop();
     assert_kept(&file);
+}
+
+#[test]
+fn output_files_replace_only_earlier_output() {
+    let node = node_with_point();
+    printed(&backup(&node, &[], &node.data().join("backup")));
+    let lines = node.data().join("lines");
+    fs::write(&lines, "m v=2 2\nm v= 3\n").expect("written");
+    // Each returns what the command printed as errors.
+    let commands: [&dyn Fn(&str) -> String; 5] = [
+        &|path| shell(&node, &["-export", "-path", path]).err,
+        &|path| shell(&node, &["-export", "-compressed", "-path", path]).err,
+        &|path| {
+            let output = tidemarkd(&node, &["inspect", "export", "-path", path, "backup"]);
+            String::from_utf8_lossy(&output.stderr).into_owned()
+        },
+        &|path| import(&node, &lines, &["-database", "d", "-rejects", path]).err,
+        &|path| shell(&node, &["-execute", &format!("\\o {path}\nSHOW DATABASES")]).err,
+    ];
+    for (at, command) in commands.into_iter().enumerate() {
+        let path = put(node.data().join(at.to_string()));
+        assert!(command(text(&path)).contains("is not earlier output"), "command {at}");
+        assert_kept(&path);
+        fs::remove_file(&path).expect("removed");
+        let first = (command(text(&path)), fs::read(&path).expect("written"));
+        assert_eq!((command(text(&path)), fs::read(&path).expect("written")), first, "command {at}");
+    }
+}
+
+#[test]
+fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
+    let node = node_with_point();
+    let path = node.data().join("rejects");
+    let content =
+        b"# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:\n# reason\nm v=2 2\nm,t=\xff v=3 3\n";
+    fs::write(&path, content).expect("written");
+    assert_eq!(import(&node, &path, &["-rejects", text(&path)]).status, 1);
+    assert_eq!(fs::read(&path).expect("readable"), content);
+    // The last line stops the import, which then saves its position.
+    let kept = ["rejects.resume", "rejects.resume.new"].map(|name| put(node.data().join(name)));
+    assert!(import(&node, &path, &[]).err.contains("is not UTF-8"));
+    kept.iter().for_each(|path| assert_kept(path));
 }

@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 
 use crate::support::{Node, wait_until};
 
-struct Run {
-    out: String,
-    err: String,
-    status: i32,
+pub struct Run {
+    pub out: String,
+    pub err: String,
+    pub status: i32,
 }
 
 /// Runs the shell against a node; `input` is its standard input.
@@ -38,7 +38,7 @@ fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> Run {
     }
 }
 
-fn shell(node: &Node, arguments: &[&str]) -> Run {
+pub fn shell(node: &Node, arguments: &[&str]) -> Run {
     shell_with_input(node, arguments, "")
 }
 
@@ -260,7 +260,7 @@ fn untimed(text: &str) -> Vec<String> {
     text.lines().map(|line| line.splitn(3, ' ').nth(2).unwrap_or(line).to_owned()).collect()
 }
 
-fn import(node: &Node, path: &Path, further: &[&str]) -> Run {
+pub fn import(node: &Node, path: &Path, further: &[&str]) -> Run {
     let mut arguments = vec!["-import", "-path", path.to_str().expect("a plain path")];
     arguments.extend(further);
     shell(node, &arguments)

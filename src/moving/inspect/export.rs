@@ -5,7 +5,7 @@
 //! oldest first: whoever imports the lines in this order has the newest values. Of a server that was killed the write-ahead logs are
 //! brought into files before (in_wal.rs).
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::rc::Rc;
@@ -25,6 +25,7 @@ use super::{Damages, in_wal, rows};
 use crate::influxql::duration::format_duration_go;
 use crate::influxql::quote_ident;
 use crate::shell::export::{policy_statement, put_context};
+use crate::shell::output_file::OutputKind;
 
 /// Whether nothing is damaged.
 pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
@@ -35,7 +36,7 @@ pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Resul
     let shards = place.shards()?;
     let file: Box<dyn Write> = match path.filter(|path| *path != Path::new("-")) {
         None => Box::new(io::stdout().lock()),
-        Some(path) => Box::new(File::create(path).map_err(named(path))?),
+        Some(path) => Box::new(OutputKind::Export.create(path).map_err(named(path))?),
     };
     let mut out = BufWriter::with_capacity(1 << 20, file);
     let mut damages = Damages::default();

@@ -16,6 +16,7 @@ mod resume;
 mod source;
 
 use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -118,6 +119,9 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     }
     let rejects = match flags.rejects.as_str() {
         "" => None,
+        name if is_same_file(Path::new(name), if is_stdin { Path::new("/dev/stdin") } else { path }) => {
+            return Err(format!("{name} is the file being imported: name another one with -rejects"));
+        }
         name => Some(
             Rejects::open(Path::new(name), position.offset > 0)
                 .map_err(|error| format!("{name}: {error}"))?,
@@ -150,6 +154,14 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     };
     let done = import.all(&mut Lines::new(source), flags.resume);
     import.end(done, flags.resume)
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let inode = |path| {
+        let metadata = std::fs::metadata(path).ok().filter(|metadata| metadata.is_file())?;
+        Some((metadata.dev(), metadata.ino()))
+    };
+    inode(one).is_some_and(|one| Some(one) == inode(other))
 }
 
 fn named(path: &Path, error: &io::Error) -> String {
@@ -431,7 +443,7 @@ impl Import<'_> {
                 if self.resume_path.is_none() || position.offset == 0 {
                     return Err(error);
                 }
-                self.save()?;
+                self.save().map_err(|unsaved| format!("{error}; the position was not saved: {unsaved}"))?;
                 Err(format!(
                     "{error}; the same command with -resume goes on after line {}",
                     position.acknowledged_lines

@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use crate::shell::connection::WriteTo;
+use crate::shell::output_file::OutputKind;
 
 pub struct Rejects {
     file: BufWriter<File>,
@@ -16,8 +17,8 @@ impl Rejects {
     /// A file that is there is continued when an import is, else begun anew.
     pub fn open(path: &Path, is_continued: bool) -> io::Result<Self> {
         let file = match is_continued {
-            true => File::options().create(true).append(true).open(path)?,
-            false => File::create(path)?,
+            true => OutputKind::Rejects.append(path)?,
+            false => OutputKind::Rejects.create(path)?,
         };
         Ok(Self { file: BufWriter::new(file), context: None })
     }

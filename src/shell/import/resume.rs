@@ -1,7 +1,9 @@
 //! How far an import is, in a file beside the one that is imported. It is replaced as a whole, so that whatever is found
 //! is a state that was true.
 
-use std::io;
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -35,7 +37,7 @@ pub struct Position {
 }
 
 pub fn identity(path: &Path) -> io::Result<Identity> {
-    let metadata = std::fs::metadata(path)?;
+    let metadata = fs::metadata(path)?;
     Ok(Identity { bytes: metadata.len(), modified_s: metadata.mtime(), modified_ns: metadata.mtime_nsec() })
 }
 
@@ -48,7 +50,7 @@ pub fn path_beside(path: &Path) -> PathBuf {
 
 /// The position to go on from; the beginning if there is none.
 pub fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
-    let text = match std::fs::read_to_string(path) {
+    let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Position::default()),
         Err(error) => return Err(format!("{}: {error}", path.display())),
@@ -65,12 +67,18 @@ pub fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
     Ok(position)
 }
 
+/// Replaces the saved position. Fails if `path` is another kind of file.
 pub fn save(path: &Path, position: &Position) -> io::Result<()> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".new");
-    let new = PathBuf::from(name);
-    std::fs::write(&new, serde_json::to_vec(position)?)?;
-    std::fs::rename(&new, path)
+    match File::open(path).map(|file| serde_json::from_reader::<_, Position>(BufReader::new(file))) {
+        Ok(Ok(_)) => {}
+        Ok(Err(_)) => return Err(io::Error::other("the file exists and does not hold an import position")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    let new = path.with_added_extension(format!("{:016x}", RandomState::new().hash_one(0)));
+    let mut file = File::create_new(&new)?;
+    let saved = file.write_all(&serde_json::to_vec(position)?).and_then(|()| fs::rename(&new, path));
+    saved.inspect_err(|_| _ = fs::remove_file(&new))
 }
 
 #[cfg(test)]
@@ -81,7 +89,7 @@ mod tests {
     fn a_position_is_for_one_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("data");
-        std::fs::write(&file, "x").unwrap();
+        fs::write(&file, "x").unwrap();
         let path = path_beside(&file);
         let known = identity(&file).unwrap();
         assert_eq!(load(&path, &known), Ok(Position::default()));
@@ -95,9 +103,9 @@ mod tests {
         };
         save(&path, &position).unwrap();
         assert_eq!(load(&path, &known), Ok(position));
-        std::fs::write(&file, "xy").unwrap();
+        fs::write(&file, "xy").unwrap();
         assert!(load(&path, &identity(&file).unwrap()).unwrap_err().starts_with("the file has changed"));
-        std::fs::write(&path, "{").unwrap();
+        fs::write(&path, "{").unwrap();
         assert!(load(&path, &known).unwrap_err().contains("is damaged"));
     }
 }
