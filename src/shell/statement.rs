@@ -42,12 +42,7 @@ pub fn completeness(text: &str) -> Completeness {
 pub fn qualified(text: &str, database: &str, retention_policy: &str) -> Result<String, String> {
     parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
     let mut parts = Vec::new();
-    let mut start = 0;
-    let semicolons = spans(text).into_iter().filter(|span| span.kind == SpanKind::Semicolon);
-    let ends = semicolons.map(|span| (span.range.start, span.range.end)).chain([(text.len(), text.len())]);
-    for (end, next) in ends {
-        let part = &text[start..end];
-        start = next;
+    for part in split(text) {
         match parse_query(part, &Parameters::new()).map(|query| query.statements) {
             Ok(mut statements) => match statements.as_mut_slice() {
                 [] => {}
@@ -61,6 +56,14 @@ pub fn qualified(text: &str, database: &str, retention_policy: &str) -> Result<S
         }
     }
     Ok(parts.join(";\n"))
+}
+
+/// Splits a text at the semicolons between its statements.
+pub fn split(text: &str) -> impl Iterator<Item = &str> {
+    let mut start = 0;
+    let semicolons = spans(text).into_iter().filter(|span| span.kind == SpanKind::Semicolon);
+    let ends = semicolons.map(|span| (span.range.start, span.range.end)).chain([(text.len(), text.len())]);
+    ends.map(move |(end, next)| &text[std::mem::replace(&mut start, next)..end])
 }
 
 fn qualify(select: &mut SelectStatement, database: &str, retention_policy: &str) {

@@ -12,6 +12,7 @@ mod foreign_files;
 mod full;
 mod hangup;
 mod hostile;
+mod import;
 mod incomplete_backup;
 mod inputs;
 mod inspect;

@@ -6,6 +6,7 @@
 use std::io;
 
 use super::source::Source;
+use crate::influxql::{Parameters, parse_query};
 use crate::line_protocol::{
     BYTE_ORDER_MARK, Flow, LineEnd, Options, Parser, Point, Precision, Refusal, Scratch, Sink, Step,
     ends_surely,
@@ -51,6 +52,7 @@ impl Lines {
         if self.ahead().is_empty() && !self.read_on()? {
             return Ok(None);
         }
+        // Concatenated files have a mark at the start of each, often before a heading.
         while self.ahead().starts_with(BYTE_ORDER_MARK) {
             self.start += BYTE_ORDER_MARK.len();
         }
@@ -127,6 +129,28 @@ fn may_close(line: &[u8]) -> bool {
 
 /// Whether bytes are one good point of line protocol.
 pub fn is_point(line: &[u8]) -> bool {
+    check_point(line).is_ok()
+}
+
+/// Explains why a line is neither a point nor a statement. It is not quoted, as it may hold a password.
+pub fn explain_unknown_format(line: &[u8]) -> String {
+    let text = String::from_utf8_lossy(line);
+    let format = match text.trim_start() {
+        text if text.starts_with(['{', '[']) => Some("JSON"),
+        text if !text.contains('=') && text.contains([',', ';', '\t']) => Some("CSV"),
+        _ => None,
+    };
+    let hint = format.map(|format| format!(" If the file is {format}, convert it to line protocol first."));
+    format!(
+        "is neither line protocol ({}) nor an InfluxQL statement ({}); nothing was imported.{}",
+        check_point(line).err().unwrap_or_default(),
+        parse_query(&text, &Parameters::new()).err().map(|error| error.to_string()).unwrap_or_default(),
+        hint.unwrap_or_default()
+    )
+}
+
+/// Returns the reason why bytes are not exactly one point.
+fn check_point(line: &[u8]) -> Result<(), String> {
     #[derive(Default)]
     struct Count(u32);
     impl Sink for Count {
@@ -141,7 +165,14 @@ pub fn is_point(line: &[u8]) -> bool {
     }
     let options = Options { precision: Precision::Nanosecond, now: 0, unsigned: true, validate_keys: false };
     let (mut parser, mut count) = (Parser::new(options, Scratch::default()), Count::default());
-    parser.step(line, &mut count, usize::MAX) == Step::Done && count.0 == 1 && parser.lines_failed() == 0
+    let is_one_point = parser.step(line, &mut count, usize::MAX) == Step::Done && count.0 == 1;
+    match parser.into_errors().0 {
+        None if is_one_point => Ok(()),
+        errors => {
+            let reason = errors.as_deref().and_then(|errors| errors.rsplit_once("': "));
+            Err(reason.map_or("not one point", |(_, reason)| reason).to_owned())
+        }
+    }
 }
 
 #[cfg(test)]

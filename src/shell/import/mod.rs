@@ -14,6 +14,7 @@ mod lines;
 mod rejects;
 mod resume;
 mod source;
+mod statements;
 
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
@@ -22,18 +23,19 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 
-use super::connection::{Ask, Connection, Failure, WriteTo};
+use super::connection::{Connection, Failure, WriteTo};
 use super::flags::Flags;
 use super::interrupt::Interrupt;
 use super::progress;
 use super::session::Session;
-use super::text;
+use super::{statement, text};
 use crate::influxql::{Parameters, parse_query};
 use heading::Heading;
 use lines::{Kind, Lines};
 use rejects::Rejects;
 use resume::Position;
 use source::Source;
+use statements::{Outcome, Statements};
 
 /// Lines of a batch, as in `influx`.
 const BATCH_LINES: usize = 5_000;
@@ -59,6 +61,9 @@ struct Import<'a> {
     position: Position,
     resume_path: Option<std::path::PathBuf>,
     batch: Batch,
+    statements: Statements,
+    /// The file has had a `# DDL` heading or a statement.
+    has_statements: bool,
     /// Take lines that are no UTF-8.
     is_raw: bool,
     started: Instant,
@@ -143,9 +148,11 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
         points_per_second: flags.pps.max(0) as u64,
         rejects,
         inserted_before: position.inserted,
+        has_statements: position.commands > 0,
         position,
         resume_path,
         batch: Batch::default(),
+        statements: Statements::default(),
         is_raw: flags.raw,
         started: Instant::now(),
         last_write: Instant::now(),
@@ -222,7 +229,8 @@ impl Import<'_> {
     fn follow(&mut self, heading: Heading) {
         self.position.is_dml = !matches!(heading, Heading::Definitions);
         match heading {
-            Heading::Definitions | Heading::Lines => {}
+            Heading::Definitions => self.has_statements = true,
+            Heading::Lines => {}
             Heading::Database(name) => self.to.database = name,
             Heading::Policy(name) => self.to.retention_policy = name,
         }
@@ -282,21 +290,28 @@ impl Import<'_> {
         }
     }
 
-    /// A statement before the lines.
+    /// Runs a line of statements. A file that begins with anything else has another format and is refused.
     fn definition(&mut self, line: &[u8]) -> Result {
+        let (number, text) = (self.position.lines + 1, String::from_utf8_lossy(line));
+        if !self.has_statements && parse_query(&text, &Parameters::new()).is_err() {
+            return Err(format!("line {number} {}", lines::explain_unknown_format(line)));
+        }
+        self.has_statements = true;
         self.position.commands += 1;
-        let ask = Ask { text: String::from_utf8_lossy(line).trim_end().to_owned(), ..Ask::default() };
-        match self.connection.query_whole(&ask) {
-            Ok(answer) => {
-                if let Some(error) = answer.first_error() {
-                    self.warn(&format!("error: {error}"));
-                }
-                Ok(())
-            }
-            Err(failure @ (Failure::Interrupted | Failure::Unreachable(_))) => Err(failure.to_string()),
-            Err(failure) => {
-                self.warn(&format!("error: {failure}"));
-                Ok(())
+        for part in statement::split(&text) {
+            let outcome = self.statements.run(self.connection, part.trim());
+            self.report(number, outcome.map_err(|failure| failure.to_string())?);
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, line: u64, outcome: Outcome) {
+        match outcome {
+            Outcome::Done => {}
+            Outcome::Kept(note) => self.warn(&format!("note: line {line}: {note}")),
+            Outcome::Failed(error) => {
+                self.position.failed_commands += 1;
+                self.warn(&format!("error: line {line}: {error}"));
             }
         }
     }
@@ -433,11 +448,16 @@ impl Import<'_> {
                 if let Some(path) = self.resume_path.as_ref().filter(|_| is_resumable) {
                     let _ = std::fs::remove_file(path);
                 }
-                match position.failed {
-                    0 => Ok(()),
-                    1 => Err("1 point was not inserted".to_owned()),
-                    failed => Err(format!("{failed} points were not inserted")),
-                }
+                let failures = [
+                    (position.failed_commands, "statement failed", "statements failed"),
+                    (position.failed, "point was not inserted", "points were not inserted"),
+                ];
+                let failures: Vec<String> = failures
+                    .into_iter()
+                    .filter(|(count, ..)| *count > 0)
+                    .map(|(count, one, many)| format!("{count} {}", if count == 1 { one } else { many }))
+                    .collect();
+                if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
             }
             Err(error) => {
                 if self.resume_path.is_none() || position.offset == 0 {

@@ -32,6 +32,8 @@ pub struct Position {
     pub database: String,
     pub retention_policy: String,
     pub commands: u64,
+    #[serde(default)]
+    pub failed_commands: u64,
     pub inserted: u64,
     pub failed: u64,
 }

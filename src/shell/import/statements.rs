@@ -1,0 +1,115 @@
+//! The statements of an import file.
+//!
+//! An export sets the duration and the default of its retention policies. Applied to a database that already
+//! exists, that would expire or hide the target's own data, so those changes are skipped.
+
+use std::collections::HashMap;
+
+use crate::influxql::{Parameters, Statement, parse_query, quote_ident};
+use crate::shell::answer::{Answer, plain};
+use crate::shell::connection::{Ask, Connection, Failure};
+
+/// The result of a statement that the server has responded to.
+pub enum Outcome {
+    Done,
+    /// The target keeps something that it already had, as the message explains.
+    Kept(String),
+    Failed(String),
+}
+
+/// Runs statements, and remembers the retention policies that each database had before the import.
+#[derive(Default)]
+pub struct Statements {
+    existing_policies: HashMap<String, Result<Vec<String>, String>>,
+}
+
+impl Statements {
+    /// Runs one statement. Fails if the server is unreachable or the user interrupts.
+    pub fn run(&mut self, connection: &Connection, text: &str) -> Result<Outcome, Failure> {
+        let statements = match parse_query(text, &Parameters::new()) {
+            Ok(query) => query.statements,
+            Err(error) => return Ok(Outcome::Failed(format!("error parsing query: {error}"))),
+        };
+        let Some(statement) = statements.first() else { return Ok(Outcome::Done) };
+        let database = match statement {
+            Statement::CreateDatabase(create) => &create.name,
+            Statement::CreateRetentionPolicy(create) => &create.database,
+            Statement::AlterRetentionPolicy(alter) => &alter.database,
+            Statement::DropDatabase { name: database } | Statement::DropRetentionPolicy { database, .. } => {
+                self.existing_policies.remove(database);
+                return execute(connection, text);
+            }
+            _ => return execute(connection, text),
+        };
+        if !self.existing_policies.contains_key(database) {
+            self.existing_policies.insert(database.clone(), list_policies(connection, database)?);
+        }
+        let existing = match (&self.existing_policies[database], statement) {
+            (Ok(existing), _) => existing,
+            // It never changes a policy.
+            (Err(_), Statement::CreateDatabase(_)) => return execute(connection, text),
+            (Err(error), _) => return Ok(Outcome::Failed(error.clone())),
+        };
+        let mut without_default = statement.clone();
+        let (name, is_default) = match &mut without_default {
+            Statement::CreateRetentionPolicy(create) => (&create.name, &mut create.default),
+            Statement::AlterRetentionPolicy(alter) => (&alter.name, &mut alter.default),
+            _ => {
+                return Ok(match execute(connection, text)? {
+                    Outcome::Failed(error) if !existing.is_empty() => {
+                        Outcome::Kept(format!("database {database} already exists: {error}"))
+                    }
+                    outcome => outcome,
+                });
+            }
+        };
+        if existing.contains(name) {
+            return Ok(Outcome::Kept(format!(
+                "the retention policy already exists and is not changed by: {text}"
+            )));
+        }
+        if existing.is_empty() || !std::mem::take(is_default) {
+            return execute(connection, text);
+        }
+        let has_other_changes = !matches!(&without_default, Statement::AlterRetentionPolicy(alter)
+            if (alter.duration, alter.replication, alter.shard_duration) == (None, None, None));
+        if has_other_changes
+            && let failed @ Outcome::Failed(_) = execute(connection, &without_default.to_string())?
+        {
+            return Ok(failed);
+        }
+        Ok(Outcome::Kept(format!(
+            "database {database} already exists and keeps its default policy despite: {text}"
+        )))
+    }
+}
+
+/// Returns the server's response, or the reason why it refused the statement.
+fn query(connection: &Connection, text: &str) -> Result<Result<Answer, String>, Failure> {
+    match connection.query_whole(&Ask { text: text.to_owned(), ..Ask::default() }) {
+        Ok(answer) => Ok(answer.first_error().map(str::to_owned).map_or(Ok(answer), Err)),
+        Err(Failure::Refused { message, .. }) => Ok(Err(message)),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn execute(connection: &Connection, text: &str) -> Result<Outcome, Failure> {
+    Ok(match query(connection, text)? {
+        Ok(_) => Outcome::Done,
+        // Importing a file twice is not an error.
+        Err(error) if error.ends_with("already exists") => Outcome::Kept(error),
+        Err(error) => Outcome::Failed(error),
+    })
+}
+
+fn list_policies(connection: &Connection, database: &str) -> Result<Result<Vec<String>, String>, Failure> {
+    Ok(match query(connection, &format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
+        Ok(answer) => {
+            let rows =
+                answer.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
+            Ok(rows.filter_map(|row| row.first().map(plain)).collect())
+        }
+        Err(error) if error.starts_with("database not found") => Ok(Vec::new()),
+        Err(error) => Err(format!("failed to list the retention policies of {database}: {error}")),
+    })
+}

@@ -1,0 +1,63 @@
+//! `tidemark -import` reports every failure and leaves the target's retention policies unchanged.
+
+use crate::foreign_files::node_with_point;
+use crate::shell::{Run, import, shell};
+use crate::support::Node;
+
+fn import_text(node: &Node, text: &str) -> Run {
+    let path = node.data().join("import");
+    std::fs::write(&path, text).expect("written");
+    import(node, &path, &["-database", "d"])
+}
+
+#[test]
+fn an_import_that_skips_a_line_names_the_cause_and_fails() {
+    let node = node_with_point();
+    for (text, cause) in [
+        ("name,time,depth\npond,1700000000,1.5\n", "If the file is CSV"),
+        ("#datatype measurement,double\nname;depth\npond;1,5\n", "line 2 is neither"),
+        ("[{\"m\": 1}]\n", "If the file is JSON"),
+        ("m v= 2\nm v=3 3\n", "line 1 is neither line protocol (missing field value)"),
+        ("# DDL\nCREATE DATABSE e\n# DML\n", "line 2: error parsing query"),
+        ("CREATE DATABASE e\nm v=\n", "1 statement failed"),
+        ("CREATE RETENTION POLICY p ON absent DURATION 1d REPLICATION 1\n", "database not found"),
+    ] {
+        let run = import_text(&node, text);
+        assert!(run.status == 1 && run.err.contains(cause), "{text:?}: {} {}", run.status, run.err);
+    }
+    assert!(node.client().query("d", "SELECT v FROM m").contains("[[1,1]]"));
+}
+
+#[test]
+fn an_import_sets_retention_policies_only_of_new_databases() {
+    let node = node_with_point();
+    let export = |database: &str| {
+        format!(
+            "# DDL\nCREATE DATABASE {database}\n\
+             ALTER RETENTION POLICY autogen ON {database} DURATION 720h REPLICATION 1 SHARD DURATION 24h\n\
+             CREATE RETENTION POLICY p ON {database} DURATION 48h REPLICATION 1 SHARD DURATION 24h DEFAULT\n\
+             CREATE USER u WITH PASSWORD '{database}'; CREATE DATABASE {database} WITH NAME autogen\n# DML\n"
+        )
+    };
+    let policies = |database| {
+        shell(&node, &["-format", "csv", "-database", database, "-execute", "SHOW RETENTION POLICIES"]).out
+    };
+    import_text(&node, &export("fresh"));
+    assert!(policies("fresh").ends_with("autogen,720h0m0s,24h0m0s,1,false\np,48h0m0s,24h0m0s,1,true\n"));
+    let run = import_text(&node, &export("d"));
+    assert!(
+        policies("d").ends_with("autogen,0s,168h0m0s,1,true\np,48h0m0s,24h0m0s,1,false\n"),
+        "{}",
+        policies("d")
+    );
+    assert!(run.status == 0 && run.err.contains("note: line 3: "), "{}", run.err);
+}
+
+#[test]
+fn a_byte_order_mark_does_not_hide_the_heading_of_a_concatenated_file() {
+    let node = node_with_point();
+    node.client().query("", "CREATE DATABASE e");
+    let run = import_text(&node, "\u{feff}m v=2 2\n\u{feff}# CONTEXT-DATABASE: e\nm v=3 3\n");
+    assert_eq!(run.status, 0, "{}", run.err);
+    assert!(node.client().query("e", "SELECT v FROM m").contains("[[3,3]]"));
+}
