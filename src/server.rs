@@ -227,6 +227,8 @@ impl Node<'_> {
                 gate.open_once().await?;
             }
             drop(progress);
+            // A first startup has created the journal by now.
+            resources::restrict_meta(&self.folders.meta);
             wait_for(&events, cores, Event::Serving).await.map(|()| true)
         };
         let ended = async {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use tidemark_engine::disk::uring::{create_root, sync_folder};
@@ -89,6 +90,7 @@ impl Folders {
             create_root(folder).map_err(|error| told("cannot create", folder, error))?;
         }
         let lock = lock(&data)?;
+        restrict_meta(&meta);
         let (wal, link) = (&config.data.wal_dir, data.join("wal"));
         let is_new = !has_catalogue(&meta);
         if !wal.as_os_str().is_empty() && *wal != link {
@@ -108,6 +110,28 @@ impl Folders {
     /// Ids of the WALs there are.
     pub fn wal_ids(&self) -> Vec<u64> {
         wal_ids(&self.data.join("wal"))
+    }
+}
+
+/// Makes the metadata, which includes password hashes, readable by its owner only. The meta directory
+/// itself keeps its mode if it also holds other things, since it may be shared.
+pub fn restrict_meta(meta: &Path) {
+    let restrict = |path: &Path, mode| {
+        if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(mode))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let path = path.display();
+            tracing::warn!(%path, %error, "failed to restrict permissions; others may be able to read password hashes");
+        }
+    };
+    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
+    if entries(meta).all(|entry| entry.file_name() == "journal" || entry.file_name() == "lost+found") {
+        restrict(meta, 0o700);
+    }
+    let journal = meta.join("journal");
+    restrict(&journal, 0o700);
+    for file in entries(&journal).filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file())) {
+        restrict(&file.path(), 0o600);
     }
 }
 

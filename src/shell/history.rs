@@ -1,6 +1,7 @@
 //! What was typed, kept in a file: passwords are taken out before anything is remembered.
 
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::Permissions;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use reedline::{
@@ -26,8 +27,11 @@ pub fn path() -> Option<PathBuf> {
 /// A history in this file, or in memory.
 pub fn open(path: Option<&Path>) -> Box<dyn History> {
     let inner = path.and_then(|path| {
-        // Nobody else's business. A file that is there keeps its rights.
-        let _ = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path);
+        let file = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path).ok()?;
+        // The path may be a device such as /dev/null, whose mode must stay.
+        if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
+            let _ = file.set_permissions(Permissions::from_mode(0o600));
+        }
         FileBackedHistory::with_file(LINES_MAX, path.to_owned()).ok()
     });
     Box::new(Discreet(inner.unwrap_or_default()))
@@ -98,6 +102,14 @@ impl History for Discreet {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_existing_history_becomes_private() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_permissions(Permissions::from_mode(0o644)).unwrap();
+        open(Some(file.path()));
+        assert_eq!(file.as_file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
 
     #[test]
     fn passwords_are_not_remembered() {

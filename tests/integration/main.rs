@@ -34,6 +34,7 @@ mod rejects;
 mod released;
 mod restart;
 mod safeguards;
+mod secrets;
 mod shell;
 mod start;
 mod statistics;

@@ -1,0 +1,49 @@
+//! Password hashes, data and secrets are not exposed to other users of the machine.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use crate::backup::{printed, tidemarkd};
+use crate::foreign_files::{ONE_CORE, node_with_point, text, tree};
+use crate::shell::shell;
+use crate::support::{Node, wait_until};
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).expect("it exists").permissions().mode() & 0o777
+}
+
+#[test]
+fn the_meta_directory_is_private_after_every_startup() {
+    let mut node = Node::start(ONE_CORE);
+    let meta = node.data().join("meta");
+    for startups in 1..=2 {
+        wait_until("startup is complete", || node.log().matches("tidemarkd is ready").count() == startups);
+        assert_eq!([mode(&meta), mode(&meta.join("journal"))], [0o700; 2]);
+        assert!(tree(&meta).keys().all(|file| mode(file) == 0o600));
+        node.stop();
+        for path in tree(&meta).into_keys().chain([meta.clone(), meta.join("journal")]) {
+            fs::set_permissions(path, Permissions::from_mode(0o755)).expect("changed");
+        }
+        node.start_again();
+    }
+}
+
+#[test]
+fn backups_and_exports_are_private() {
+    let node = node_with_point();
+    let (path, host) = (|name: &str| node.data().join(name), node.client().address);
+    printed(&tidemarkd(&node, &["backup", "-host", &host, "backup"]));
+    printed(&tidemarkd(&node, &["backup", "-host", &host, "-portable", "portable"]));
+    printed(&tidemarkd(&node, &["move-out", "-backup", "backup", "out"]));
+    printed(&tidemarkd(&node, &["inspect", "export", "-path", "inspected", "backup"]));
+    assert_eq!(shell(&node, &["-export", "-path", text(&path("exported"))]).status, 0);
+    for directory in ["backup", "backup/data", "portable", "out", "out/meta", "out/data"] {
+        assert_eq!(mode(&path(directory)), 0o700, "{directory}");
+    }
+    let files = ["backup/catalogue", "out/meta/meta.db", "inspected", "exported"].map(path);
+    for file in tree(&path("portable")).into_keys().chain(tree(&path("backup/data")).into_keys()).chain(files)
+    {
+        assert_eq!(mode(&file), 0o600, "{}", file.display());
+    }
+}
