@@ -13,6 +13,7 @@ mod check;
 mod effective;
 mod environment;
 mod layers;
+mod secrets;
 mod sections;
 mod text;
 mod value;
@@ -20,6 +21,7 @@ mod value;
 use std::path::Path;
 
 pub use effective::Effective;
+pub use secrets::Secrets;
 pub use sections::*;
 pub use value::{Duration, Size};
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tidemark::config::{ConfigError, Effective};
+use tidemark::config::{ConfigError, Effective, Secrets};
 use tidemark::http::INFLUXDB_VERSION;
 use tidemark::moving;
 use tidemark::runtime::allocator::keep_freed_memory;
@@ -66,6 +66,8 @@ Usage: tidemarkd config [flags]
 
     -config <path>
             Set the path to the initial configuration file.
+    -show-secrets
+            Print secrets instead of [REDACTED].
 ";
 
 fn main() -> ExitCode {
@@ -141,7 +143,10 @@ fn end_on_panic() {
 }
 
 fn config(arguments: &[String]) -> Result<(), String> {
-    let Some(flags) = Flags::parse(arguments)? else {
+    let is_switch = |argument: &String| matches!(argument.as_str(), "-show-secrets" | "--show-secrets");
+    let (switches, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(is_switch);
+    let secrets = if switches.is_empty() { Secrets::Redact } else { Secrets::Show };
+    let Some(flags) = Flags::parse(&arguments)? else {
         print!("{CONFIG_HELP}");
         return Ok(());
     };
@@ -153,7 +158,7 @@ fn config(arguments: &[String]) -> Result<(), String> {
     if !idle.is_empty() {
         eprintln!("set, but without effect here: {}", idle.join(", "));
     }
-    print!("{}", effective.to_text());
+    print!("{}", effective.to_text(secrets));
     Ok(())
 }
 

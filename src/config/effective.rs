@@ -5,6 +5,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::layers::{lay_over, names_set};
+use super::secrets::{REDACTED, Secrets, is_secret};
 use super::{Config, ConfigError, Result, environment, layers, text};
 
 /// Where things are when there is no configuration file: all under `./data`, for this machine only.
@@ -72,6 +73,7 @@ impl Effective {
             let is_on = former.get(*section)?.get(key)?.as_bool()?;
             is_on.then(|| format!("{section}.{key} promises {what}: switch it off to start without"))
         }));
+        problems.extend(secret_problems(&keys));
         if !problems.is_empty() {
             return Err(ConfigError(problems.join("; ")));
         }
@@ -79,7 +81,8 @@ impl Effective {
     }
 
     /// As a file that can be fed back, sections, keys and what is said of them as in the table of defaults.
-    pub fn to_text(&self) -> String {
+    /// A redacted secret is refused when it is fed back.
+    pub fn to_text(&self, secrets: Secrets) -> String {
         let mut text = String::new();
         for (header, about, keys) in layers::outline() {
             let tables = match header {
@@ -94,7 +97,10 @@ impl Effective {
                     text += &toml::to_string(table).expect("what was read can be written");
                 }
                 for (key, about) in &keys {
-                    text += &with_comment(&format!("{key} = {}", table[*key]), about);
+                    let is_hidden =
+                        secrets == Secrets::Redact && is_secret(key) && table[*key].as_str() != Some("");
+                    let value = if is_hidden { &Value::from(REDACTED) } else { &table[*key] };
+                    text += &with_comment(&format!("{key} = {value}"), about);
                     text.push('\n');
                 }
             }
@@ -118,6 +124,20 @@ impl Effective {
         config.check()?;
         Ok(config)
     }
+}
+
+/// Checks secrets before deserialization, whose error messages would quote them.
+fn secret_problems(keys: &Table) -> impl Iterator<Item = String> {
+    let sections = keys.iter().filter_map(|(name, section)| Some((name, section.as_table()?)));
+    sections.flat_map(|(section, keys)| {
+        keys.iter().filter(|(key, _)| is_secret(key)).filter_map(move |(key, value)| match value.as_str() {
+            None => Some(format!("{section}.{key} must be a string in quotes")),
+            Some(REDACTED) => Some(format!(
+                "{section}.{key} is redacted: set the secret, or print it with `tidemarkd config -show-secrets`"
+            )),
+            Some(_) => None,
+        })
+    })
 }
 
 fn with_comment(line: &str, comment: &str) -> String {

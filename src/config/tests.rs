@@ -137,7 +137,7 @@ fn the_environment_is_laid_over_the_file() {
 
 #[test]
 fn a_section_can_be_added_to_what_is_printed() {
-    let printed = Effective::load(None, |_| None).unwrap().to_text();
+    let printed = Effective::load(None, |_| None).unwrap().to_text(Secrets::Show);
     let text = format!("{printed}\n[[udp]]\nenabled = true\n");
     let config = load(&text, &[]).unwrap();
     assert!(config.udp[1].enabled && !config.udp[0].enabled);
@@ -153,8 +153,8 @@ fn a_section_can_be_added_to_what_is_printed() {
 fn what_is_printed_can_be_fed_back() {
     let text = format!("{MINIMAL}[[udp]]\nenabled = true\n[http.headers]\nX-Frame-Options = \"DENY\"\n");
     let first = Effective::from_text(&text, |_| None).unwrap();
-    let second = Effective::from_text(&first.to_text(), |_| None).unwrap();
-    assert_eq!(first.to_text(), second.to_text());
+    let second = Effective::from_text(&first.to_text(Secrets::Show), |_| None).unwrap();
+    assert_eq!(first.to_text(Secrets::Show), second.to_text(Secrets::Show));
     let config = second.config().unwrap();
     assert_eq!(config.http.headers["X-Frame-Options"], "DENY");
 }

@@ -2,6 +2,7 @@
 
 use toml::Table;
 
+use super::secrets::redact_line;
 use super::{ConfigError, Result};
 
 /// The text of a file: UTF-8 or UTF-16, with a byte order mark or without. In comments any bytes may stand.
@@ -68,7 +69,7 @@ pub fn parse(text: &str) -> Result<Table> {
         let at = error.span().map_or(0, |span| span.start.min(text.len()));
         let number = text.as_bytes()[..at].iter().filter(|&&byte| byte == b'\n').count() + 1;
         let line = text.lines().nth(number - 1).unwrap_or_default();
-        let shown: String = line.trim().chars().take(LINE_SHOWN_MAX).collect();
+        let shown: String = redact_line(line.trim()).chars().take(LINE_SHOWN_MAX).collect();
         let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
         let alike = LOOKALIKES.iter().find(|(letters, _)| line.contains(*letters));
         let message = alike.map_or(message, |(_, what)| (*what).to_owned());

@@ -46,6 +46,10 @@ impl Address {
             _ => (ssl, text),
         };
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+        // Later errors quote the address.
+        if authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(':')) {
+            return Err("an address cannot contain a password: use -username and -password".to_owned());
+        }
         let has_port = authority.rfind(':').is_some_and(|colon| !authority[colon..].contains(']'))
             && (authority.starts_with('[') || authority.matches(':').count() == 1);
         let (host, port) = match authority.rsplit_once(':').filter(|_| has_port) {

@@ -3,6 +3,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 
 use crate::backup::{printed, tidemarkd};
 use crate::foreign_files::{ONE_CORE, node_with_point, text, tree};
@@ -46,4 +47,31 @@ fn backups_and_exports_are_private() {
     {
         assert_eq!(mode(&file), 0o600, "{}", file.display());
     }
+}
+
+#[test]
+fn commands_do_not_print_secrets() {
+    const SECRET: &str = "314159265358979323";
+    let directory = tempfile::tempdir().expect("a directory");
+    let run = |configuration: &str, arguments: &[&str]| {
+        let minimal = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n";
+        fs::write(directory.path().join("conf"), format!("{minimal}{configuration}\n")).expect("written");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+        let output = command.args(arguments).current_dir(directory.path()).output().expect("it runs");
+        String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
+    };
+    let valid = format!("[nodes]\nshared-secret = \"{SECRET}{SECRET}\"");
+    for (configuration, expected) in [
+        (valid.clone(), "shared-secret = \"[REDACTED]\""),
+        (valid.replace("nodes", "http"), "shared-secret = \"[REDACTED]\""),
+        (format!("[nodes]\nshared-secret = \"{SECRET}"), "line 6"),
+        (format!("[nodes]\nshared-secret = {SECRET}"), "must be a string"),
+        ("[nodes]\nshared-secret = \"[REDACTED]\"".to_owned(), "-show-secrets"),
+    ] {
+        let output = run(&configuration, &["config", "-config", "conf"]);
+        assert!(output.contains(expected) && !output.contains(SECRET), "{configuration}: {output}");
+    }
+    assert!(run(&valid, &["config", "-show-secrets", "-config", "conf"]).contains(SECRET));
+    let output = run("", &["backup", "-host", &format!("me:{SECRET}@127.0.0.1"), "backup"]);
+    assert!(output.contains("-password") && !output.contains(SECRET), "{output}");
 }
