@@ -15,6 +15,7 @@ mod environment;
 mod layers;
 mod secrets;
 mod sections;
+mod spellings;
 mod text;
 mod value;
 

@@ -3,7 +3,8 @@
 use toml::{Table, Value};
 
 use super::effective::OLD_SECTIONS;
-use super::layers::{as_meant, listener};
+use super::layers::listener;
+use super::spellings::normalize;
 use super::value::parse_size;
 
 /// Prefixes of environment variables; the later wins.
@@ -64,7 +65,7 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
                             continue;
                         };
                         match read(name, key, &text, default) {
-                            Ok(value) => onto.insert(key.clone(), as_meant(value, &full)),
+                            Ok(value) => onto.insert(key.clone(), normalize(value, &full)),
                             Err(problem) => {
                                 self.problems.push(problem);
                                 continue;
@@ -81,7 +82,7 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
 fn read(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, String> {
     let (kind, value) = match default {
         Value::Boolean(_) => ("bool", truth(text).map(Value::Boolean)),
-        Value::Integer(_) => ("int", parse_size(text).ok().map(|size| Value::Integer(size as i64))),
+        Value::Integer(_) => ("int", integer(text).map(Value::Integer)),
         Value::Array(_) => {
             let parts = text.split(',').map(|part| Value::String(part.trim().to_owned()));
             ("array", Some(Value::Array(parts.collect())))
@@ -89,6 +90,14 @@ fn read(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, Str
         _ => ("string", Some(Value::String(text.to_owned()))),
     };
     value.ok_or_else(|| format!("failed to apply {name} to {key} using type {kind} and value '{text}'"))
+}
+
+/// Reads a size, or a signed decimal or hexadecimal number.
+fn integer(text: &str) -> Option<i64> {
+    match text.strip_prefix("0x") {
+        Some(digits) => i64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok().or_else(|| parse_size(text).ok()?.try_into().ok()),
+    }
 }
 
 /// As Go reads it, and YAML: compose files and charts write all of them.

@@ -5,13 +5,11 @@
 
 use toml::{Table, Value};
 
+use super::spellings::normalize;
 use super::value;
 
 /// Tables whose keys are the user's own.
 const FREE_TABLES: [&str; 1] = ["http.headers"];
-
-/// Keys whose bare number means nanoseconds, as InfluxDB itself writes them.
-const NANOSECONDS: [&str; 1] = ["http.enqueued-write-timeout"];
 
 const DEFAULTS: &str = include_str!("defaults.toml");
 
@@ -88,7 +86,7 @@ pub fn lay_over(
                     }
                 }
                 None => {
-                    onto.insert(key.clone(), as_meant(value, &full));
+                    onto.insert(key.clone(), normalize(value, &full));
                 }
             },
         }
@@ -124,14 +122,6 @@ fn listeners(
         }
     }
     (laid, unknown)
-}
-
-/// A value in the form that its key has now.
-pub fn as_meant(value: Value, full: &str) -> Value {
-    match value {
-        Value::Integer(number) if NANOSECONDS.contains(&full) => Value::String(format!("{number}ns")),
-        value => value,
-    }
 }
 
 fn time(value: &Value) -> Option<u64> {

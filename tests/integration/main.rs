@@ -5,6 +5,7 @@ mod backup;
 mod cancellation;
 mod clients;
 mod cluster;
+mod command_line;
 mod console;
 mod continuous_query;
 mod copies;
