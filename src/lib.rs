@@ -2,8 +2,14 @@
 //!
 //! Modules in floor order, lowest first: a module imports lower floors only.
 
+// These macros panic on a closed pipe; see the `print` module.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 /// The version of InfluxDB whose interface is spoken; clients decide by it what they may use.
 pub const INFLUXDB_VERSION: &str = "1.8.10";
+
+#[macro_use]
+pub mod print;
 
 pub mod config;
 pub mod error;

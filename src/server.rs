@@ -23,7 +23,7 @@ mod supervisor;
 mod tls;
 mod wal_link;
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -244,10 +244,10 @@ impl Node<'_> {
         }
         if let Some(address) = address {
             tracing::info!(%address, "listening for HTTP");
-            println!("tidemarkd is ready: HTTP on {address}");
-        } else {
-            println!("tidemarkd is ready");
         }
+        let http = address.map(|address| format!(": HTTP on {address}")).unwrap_or_default();
+        // The server runs whether or not its output can be written.
+        let _ = writeln!(std::io::stdout(), "tidemarkd is ready{http}");
         supervisor::tell(supervisor::READY);
 
         block_on(or(self.follow_signals(&signals, &orders, access_log), failure(&events)))?;

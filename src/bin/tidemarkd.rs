@@ -1,13 +1,16 @@
 //! The server's process: flags → configuration → server::run; nothing else.
 
+// These macros panic on a closed pipe; see the `print` module.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use tidemark::config::{ConfigError, Effective, Secrets};
 use tidemark::http::INFLUXDB_VERSION;
-use tidemark::moving;
 use tidemark::runtime::allocator::keep_freed_memory;
 use tidemark::server::{self, RunOptions};
+use tidemark::{errln, moving, out, outln};
 
 /// Freed on another core than it was made on: heaps of their own per thread keep that cheap.
 #[global_allocator]
@@ -89,8 +92,8 @@ fn main() -> ExitCode {
         "run" => run(&arguments),
         "config" => config(&arguments),
         "version" => {
-            println!("Tidemark v{} (git: unknown unknown)", env!("CARGO_PKG_VERSION"));
-            println!("serves the interface of InfluxDB v{INFLUXDB_VERSION}");
+            outln!("Tidemark v{} (git: unknown unknown)", env!("CARGO_PKG_VERSION"));
+            outln!("serves the interface of InfluxDB v{INFLUXDB_VERSION}");
             Ok(())
         }
         "backup" => return moving::backup(&arguments),
@@ -99,18 +102,18 @@ fn main() -> ExitCode {
         "move-in" => return moving::move_in(&arguments, found_config),
         "move-out" => return moving::move_out(&arguments, found_config),
         "help" => {
-            print!("{HELP}");
+            out!("{HELP}");
             Ok(())
         }
         unknown => {
-            eprintln!("unknown command \"{unknown}\"\nRun 'tidemarkd help' for usage");
+            errln!("unknown command \"{unknown}\"\nRun 'tidemarkd help' for usage");
             return ExitCode::FAILURE;
         }
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{command}: {error}");
+            errln!("{command}: {error}");
             ExitCode::FAILURE
         }
     }
@@ -118,7 +121,7 @@ fn main() -> ExitCode {
 
 fn run(arguments: &[String]) -> Result<(), String> {
     let Some(flags) = Flags::parse(arguments)? else {
-        print!("{RUN_HELP}");
+        out!("{RUN_HELP}");
         return Ok(());
     };
     end_on_panic();
@@ -147,7 +150,7 @@ fn config(arguments: &[String]) -> Result<(), String> {
     let (switches, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(is_switch);
     let secrets = if switches.is_empty() { Secrets::Redact } else { Secrets::Show };
     let Some(flags) = Flags::parse(&arguments)? else {
-        print!("{CONFIG_HELP}");
+        out!("{CONFIG_HELP}");
         return Ok(());
     };
     let file = flags.config.or_else(found_config);
@@ -156,9 +159,9 @@ fn config(arguments: &[String]) -> Result<(), String> {
     server::examine(&effective.config().map_err(told)?)?;
     let idle = effective.without_effect();
     if !idle.is_empty() {
-        eprintln!("set, but without effect here: {}", idle.join(", "));
+        errln!("set, but without effect here: {}", idle.join(", "));
     }
-    print!("{}", effective.to_text(secrets));
+    out!("{}", effective.to_text(secrets));
     Ok(())
 }
 

@@ -143,7 +143,7 @@ pub fn backup(arguments: &[String]) -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("backup: {error}");
+            errln!("backup: {error}");
             ExitCode::FAILURE
         }
     }
@@ -154,7 +154,7 @@ fn run(arguments: &[String]) -> Result<bool> {
     let own = ["database", "db", "retention", "rp", "start", "end", "rate"];
     let switches = [&["portable"][..], &Login::SWITCHES].concat();
     let Some(flags) = Flags::read(arguments, &[&own[..], &Login::VALUES].concat(), &switches)? else {
-        print!("{HELP}");
+        out!("{HELP}");
         return Ok(true);
     };
     let [folder] = flags.places.as_slice() else {
@@ -167,7 +167,7 @@ fn run(arguments: &[String]) -> Result<bool> {
     let mut data = target.catalogue()?;
     for node in &moment.silent {
         let name = data.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
-        eprintln!("note: node {node}{name} is away: what it alone had taken last is not in the backup");
+        errln!("note: node {node}{name} is away: what it alone had taken last is not in the backup");
     }
     chosen.leave(&mut data);
     if data.databases.is_empty() && !chosen.database.is_empty() {
@@ -201,7 +201,7 @@ fn run(arguments: &[String]) -> Result<bool> {
     directory.delete("", |name| name.starts_with("influxdb"))?;
     let locked_out = portable::write(&data, &copy, folder)?;
     if !locked_out.is_empty() {
-        println!("influxd cannot check the passwords of these users: {}", locked_out.join(", "));
+        outln!("influxd cannot check the passwords of these users: {}", locked_out.join(", "));
     }
     // The same command completes it.
     if is_whole {
@@ -294,11 +294,7 @@ pub fn has_all(folder: &Path, data: &Data) -> bool {
             |shard: &&ShardInfo| folder.join(shard_folder(group.2, shard)).join(MANIFEST).is_file();
         let missing = shards.len() - shards.iter().filter(is_there).count();
         if missing > 0 {
-            println!(
-                "MISSING: {}: {missing} of {} shards are not in the backup",
-                name_of(group),
-                shards.len()
-            );
+            outln!("MISSING: {}: {missing} of {} shards are not in the backup", name_of(group), shards.len());
             has_all = false;
         }
     }
@@ -326,7 +322,7 @@ impl Backup<'_> {
                     Err(Lack::Here(error)) => return Err(error),
                     // Retention and DROP go on meanwhile.
                     Err(Lack::There(_)) if self.target.catalogue()?.live_group(group.id).is_none() => {
-                        println!("group {} was dropped meanwhile", group.id);
+                        outln!("group {} was dropped meanwhile", group.id);
                         dropped.push(group.id);
                         break;
                     }
@@ -336,9 +332,9 @@ impl Backup<'_> {
                 kept.insert(shard_folder(group, shard));
             }
             let (done, name) = (format!("[{}/{}]", at + 1, groups.len()), name_of(place));
-            println!("{done} {name}: {} are new", size(self.fetched - before));
+            outln!("{done} {name}: {} are new", size(self.fetched - before));
             if let Some(error) = lacks.last().filter(|_| !dropped.contains(&group.id)) {
-                println!("MISSING: {name}: {} of {} shards: {error}", lacks.len(), group.shards.len());
+                outln!("MISSING: {name}: {} of {} shards: {error}", lacks.len(), group.shards.len());
                 missing += lacks.len();
             }
         }
@@ -347,11 +343,9 @@ impl Backup<'_> {
         leave_groups(&mut data, |group| !dropped.contains(&group.id));
         save(self.directory.path(), CATALOGUE, &encode_data(&data))?;
         self.remove_others(&kept)?;
-        println!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
+        outln!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
         if missing > 0 {
-            println!(
-                "{missing} shards are missing: the same command fetches them as soon as they can be had"
-            );
+            outln!("{missing} shards are missing: the same command fetches them as soon as they can be had");
         }
         Ok(missing == 0)
     }

@@ -107,7 +107,7 @@ pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
     let moved = Options::read(arguments, found_config).and_then(|options| match options {
         Some(options) => run(&options),
         None => {
-            print!("{HELP}");
+            out!("{HELP}");
             Ok(true)
         }
     });
@@ -115,7 +115,7 @@ pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("move-in: {error}");
+            errln!("move-in: {error}");
             ExitCode::FAILURE
         }
     }
@@ -158,8 +158,8 @@ fn run(options: &Options) -> Result<bool> {
         let computed_until = if is_beside_writes { now_ns() } else { source.written_at };
         is_whole &= tell(catalogue::finish(&source.catalogue, &target, &work, computed_until)?);
     } else if is_beside_writes {
-        println!("continuous queries, subscriptions and retention rest until `move-in -finish`");
-        println!("run it with the same work directory, {}", folder.display());
+        outln!("continuous queries, subscriptions and retention rest until `move-in -finish`");
+        outln!("run it with the same work directory, {}", folder.display());
     }
     if let Some(server) = server {
         server.stop()?;
@@ -167,7 +167,7 @@ fn run(options: &Options) -> Result<bool> {
     if is_whole {
         work.remove()?;
         if !options.is_catalogue && !options.is_finish {
-            println!("everything is there");
+            outln!("everything is there");
         }
     }
     Ok(is_whole)
@@ -179,8 +179,8 @@ fn now_ns() -> i64 {
 
 /// Shows what became of the catalogue; whether nothing is missing.
 fn tell(outcome: catalogue::Outcome) -> bool {
-    outcome.notes.iter().for_each(|note| println!("note: {note}"));
-    outcome.lost.iter().for_each(|lost| println!("MISSING: {lost}"));
+    outcome.notes.iter().for_each(|note| outln!("note: {note}"));
+    outcome.lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
     outcome.lost.is_empty()
 }
 
@@ -199,7 +199,7 @@ impl Move<'_> {
         let mut is_whole =
             tell(catalogue::begin(&self.source.catalogue, self.target, self.work, is_resting)?);
         is_whole &= self.source.missing.is_empty();
-        self.source.missing.iter().for_each(|missing| println!("MISSING: {missing}"));
+        self.source.missing.iter().for_each(|missing| outln!("MISSING: {missing}"));
         let filled = self.source.groups.iter().filter(|group| group.files().next().is_some());
         let spans: Vec<Wanted> = filled
             .map(|group| Wanted {
@@ -218,7 +218,7 @@ impl Move<'_> {
 
         let (strays, data) = self.strays(&done)?;
         if !strays.is_empty() {
-            println!("values beyond the span of their group:");
+            outln!("values beyond the span of their group:");
             done.extend(self.convert(strays, &data)?);
         }
         let names: Vec<String> = done.iter().map(|(piece, _)| piece.name()).collect();
@@ -229,10 +229,10 @@ impl Move<'_> {
             folder.file_name().unwrap_or_default().to_string_lossy()
         ));
         if let Some(path) = self.work.gather_left_out(&names, &left_out)? {
-            println!("values that were left out, with the reason: {}", path.display());
+            outln!("values that were left out, with the reason: {}", path.display());
         }
         if self.source.fingerprint() != before {
-            println!("MISSING: the source has changed meanwhile: stop influxd, and move in again");
+            outln!("MISSING: the source has changed meanwhile: stop influxd, and move in again");
             is_whole = false;
         }
         Ok(is_whole)
@@ -289,7 +289,7 @@ impl Move<'_> {
         }
         drop(jobs);
         if !done.is_empty() {
-            println!("{} of {all} were done before", done.len());
+            outln!("{} of {all} were done before", done.len());
         }
         let mut failed = None;
         std::thread::scope(|scope| {

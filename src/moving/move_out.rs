@@ -46,7 +46,7 @@ pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> 
     let flags = match Flags::read(arguments, &["config", "backup"], &[]) {
         Ok(Some(flags)) => flags,
         Ok(None) => {
-            print!("{HELP}");
+            out!("{HELP}");
             return ExitCode::SUCCESS;
         }
         Err(error) => return failed(&error),
@@ -66,7 +66,7 @@ pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> 
 }
 
 fn failed(error: &str) -> ExitCode {
-    eprintln!("move-out: {error}");
+    errln!("move-out: {error}");
     ExitCode::FAILURE
 }
 
@@ -142,12 +142,12 @@ fn write(data: &Data, root: &Path, scratch: &Path, folder: &Path) -> Result<()> 
     let scratch = std::path::absolute(scratch).map_err(named(scratch))?;
     let written = write_values(data, root, &scratch.to_string_lossy(), folder)?;
     for (database, policy, values) in &written {
-        println!("{database}.{policy}: {values} values");
+        outln!("{database}.{policy}: {values} values");
     }
     let (catalogue, locked_out) = catalogue(data)?;
     write_private(&folder.join("meta/meta.db"), &catalogue.to_bytes())?;
     if !locked_out.is_empty() {
-        println!(
+        outln!(
             "influxd cannot check the passwords that these users got here, set new ones: {}",
             locked_out.join(", ")
         );

@@ -19,7 +19,7 @@ const ROOM_PART: u64 = 2;
 /// Before anything is written.
 pub fn plan(source: &Source, room: Option<u64>, workers: usize) {
     let catalogue = &source.catalogue;
-    println!("{} databases, {} users", catalogue.databases.len(), catalogue.users.len());
+    outln!("{} databases, {} users", catalogue.databases.len(), catalogue.users.len());
     for database in &catalogue.databases {
         for policy in &database.policies {
             let of_policy =
@@ -27,7 +27,7 @@ pub fn plan(source: &Source, room: Option<u64>, workers: usize) {
             let groups = source.groups.iter().filter(of_policy);
             let (count, bytes) =
                 groups.fold((0, 0), |(count, bytes), group| (count + 1, bytes + group.bytes()));
-            println!("  {}.{}: {count} groups of shards, {}", database.name, policy.name, size(bytes));
+            outln!("  {}.{}: {count} groups of shards, {}", database.name, policy.name, size(bytes));
         }
     }
     let bytes: u64 = source.groups.iter().map(SourceGroup::bytes).sum();
@@ -36,20 +36,20 @@ pub fn plan(source: &Source, room: Option<u64>, workers: usize) {
     let values = if values == 0 { bytes / VALUE_BYTES } else { values };
     let seconds = values / VALUES_PER_SECOND / workers.max(1) as u64;
     let room = room.map_or_else(String::new, |room| format!(", {} are free", size(room)));
-    println!(
+    outln!(
         "about {values} values in {}: the new files take up to {}{room}; about {}",
         size(bytes),
         size(bytes / ROOM_PART),
         time(Duration::from_secs(seconds + 1))
     );
-    damages.iter().for_each(|damage| println!("damaged: {damage}"));
-    source.notes.iter().for_each(|note| println!("note: {note}"));
+    damages.iter().for_each(|damage| outln!("damaged: {damage}"));
+    source.notes.iter().for_each(|note| outln!("note: {note}"));
 }
 
 /// A group is done.
 pub fn progress(done: usize, all: usize, group: &SourceGroup, record: &Record, took: Duration) {
     let values: u64 = record.measurements.iter().map(|moved| moved.values).sum();
-    println!("[{done}/{all}] {}: {values} values in {}", group.name(), time(took));
+    outln!("[{done}/{all}] {}: {values} values in {}", group.name(), time(took));
 }
 
 /// Sums up by measurement what the pieces came to, and says what is missing; whether anything is.
@@ -64,12 +64,15 @@ pub fn table(records: &[(SourceGroup, Record)]) -> bool {
             sum.sum = sum.sum.wrapping_add(moved.sum);
         }
     }
-    println!(
+    outln!(
         "\n{:>15} {:>15} {:>10}  {:16}  measurement",
-        "values there", "values here", "left out", "checksum"
+        "values there",
+        "values here",
+        "left out",
+        "checksum"
     );
     for ((database, policy, measurement), moved) in &all {
-        println!(
+        outln!(
             "{:>15} {:>15} {:>10}  {:016x}  {database}.{policy}.{measurement}",
             moved.values + moved.left_out,
             moved.values,
@@ -79,15 +82,15 @@ pub fn table(records: &[(SourceGroup, Record)]) -> bool {
     }
     let values: u64 = all.values().map(|moved| moved.values).sum();
     let left_out: u64 = all.values().map(|moved| moved.left_out).sum();
-    println!("{:>15} {values:>15} {left_out:>10}  {:16}  in all", values + left_out, "");
+    outln!("{:>15} {values:>15} {left_out:>10}  {:16}  in all", values + left_out, "");
     let mut told: Vec<&String> = records.iter().flat_map(|(_, record)| &record.notes).collect();
     told.sort();
     told.dedup();
-    told.iter().for_each(|note| println!("note: {note}"));
+    told.iter().for_each(|note| outln!("note: {note}"));
     let mut lost: Vec<&String> = records.iter().flat_map(|(_, record)| &record.lost).collect();
     lost.sort();
     lost.dedup();
-    lost.iter().for_each(|lost| println!("MISSING: {lost}"));
+    lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
     left_out > 0 || !lost.is_empty()
 }
 

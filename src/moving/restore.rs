@@ -48,7 +48,7 @@ pub fn restore(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("restore: {error}");
+            errln!("restore: {error}");
             ExitCode::FAILURE
         }
     }
@@ -95,7 +95,7 @@ impl Names {
 fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bool> {
     let own = ["config", "database", "db", "newdb", "retention", "rp", "newrp"];
     let Some(flags) = Flags::read(arguments, &[&own[..], &Login::VALUES].concat(), &Login::SWITCHES)? else {
-        print!("{HELP}");
+        out!("{HELP}");
         return Ok(true);
     };
     let [folder] = flags.places.as_slice() else {
@@ -214,7 +214,7 @@ impl Restore<'_> {
                 for to in there.groups_in(group.range()) {
                     self.group(group, to)?;
                 }
-                println!("{in_database}.{in_policy}: group {} is there", group.id);
+                outln!("{in_database}.{in_policy}: group {} is there", group.id);
             }
         }
         Ok(())

@@ -51,7 +51,7 @@ fn draw(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
         let (read, total) = (gauges.read.sum(), gauges.total.sum());
         if total > 0 {
             is_drawn = true;
-            eprint!("\r{}", bar(read, total));
+            let _ = write!(std::io::stderr(), "\r{}", bar(read, total));
             let _ = std::io::stderr().flush();
         }
         if ended.recv_timeout(DRAWN_EVERY) != Err(RecvTimeoutError::Timeout) {
@@ -59,7 +59,7 @@ fn draw(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
         }
     }
     if is_drawn {
-        eprintln!("\r{}", bar(gauges.read.sum(), gauges.total.sum()));
+        errln!("\r{}", bar(gauges.read.sum(), gauges.total.sum()));
     }
 }
 

@@ -61,7 +61,7 @@ impl Signals {
                     Err(_) => break "time limit reached",
                 }
             };
-            eprintln!("{why}, initializing hard shutdown");
+            errln!("{why}, initializing hard shutdown");
             std::process::exit(1);
         });
         // Without the watch a stop that hangs needs a SIGKILL.

@@ -49,12 +49,12 @@ pub fn run(arguments: &[String]) -> ExitCode {
             return ExitCode::SUCCESS;
         }
         Err(Refusal::Flag(text)) => {
-            eprintln!("{text}");
+            errln!("{text}");
             print(USAGE);
             return ExitCode::from(2);
         }
         Err(Refusal::Arguments(text)) => {
-            eprintln!("unknown arguments: {text}");
+            errln!("unknown arguments: {text}");
             print(USAGE);
             return ExitCode::FAILURE;
         }
@@ -67,11 +67,11 @@ pub fn run(arguments: &[String]) -> ExitCode {
         Ok(()) | Err(Stop::Quit) => ExitCode::SUCCESS,
         Err(Stop::Output(error)) if output::is_closed_pipe(&error) => ExitCode::SUCCESS,
         Err(Stop::Output(error)) => {
-            eprintln!("{error}");
+            errln!("{error}");
             ExitCode::FAILURE
         }
         Err(Stop::Statement(error)) => {
-            eprintln!("{error}");
+            errln!("{error}");
             ExitCode::FAILURE
         }
     }

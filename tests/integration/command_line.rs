@@ -1,8 +1,12 @@
 //! The programs' command lines: configuration values, versions, and output that nobody reads.
 
+use std::fs::File;
+use std::io::PipeWriter;
 use std::process::Command;
 
 use crate::backup::printed;
+use crate::foreign_files::ONE_CORE;
+use crate::support::Node;
 
 fn tidemarkd(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
@@ -43,4 +47,39 @@ fn configuration_values_that_influxdb_accepts_are_accepted() {
         "ciphers = [\"TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305\", \"TLS_RSA_WITH_AES_128_CBC_SHA\"]",
         "ciphers = [\"TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256\"]",
     );
+}
+
+fn closed_pipe() -> PipeWriter {
+    std::io::pipe().expect("a pipe").1
+}
+
+#[test]
+fn a_closed_pipe_does_not_change_the_result_of_a_command() {
+    let check = |mut command: Command, expected| {
+        let status = command.stdout(closed_pipe()).stderr(closed_pipe()).status().expect("it runs");
+        assert_eq!(status.code(), Some(expected), "{command:?}");
+    };
+    check(tidemarkd(&["help"]), 0);
+    check(tidemarkd(&["config", "-config", "/dev/null"]), 0);
+    check(tidemarkd(&["unknown"]), 1);
+    let mut shell = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+    shell.arg("-unknown");
+    check(shell, 2);
+
+    let mut node =
+        Node::start_prepared(ONE_CORE, |command| _ = command.stdout(closed_pipe()).stderr(closed_pipe()));
+    node.client().query("", "CREATE DATABASE d");
+    assert_eq!(node.client().write("db=d", "m v=1 1").status, 204);
+    let command = |arguments: &[&str]| crate::backup::command(&node, arguments);
+    check(command(&["backup", "-host", &node.client().address, "backup"]), 0);
+    check(command(&["inspect", "backup"]), 0);
+    check(command(&["inspect", "verify", "backup"]), 0);
+    node.stop();
+}
+
+#[test]
+fn output_to_a_full_disk_is_an_error() {
+    let full = File::options().write(true).open("/dev/full").expect("the device exists");
+    let output = tidemarkd(&["config", "-config", "/dev/null"]).stdout(full).output().expect("it runs");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
 }

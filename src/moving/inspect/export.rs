@@ -79,7 +79,7 @@ fn all(
     let mut context = None;
     for shard in shards {
         let Some(known) = &shard.known else {
-            eprintln!("note: left out: {}, which the catalogue does not know", shard.folder());
+            errln!("note: left out: {}, which the catalogue does not know", shard.folder());
             continue;
         };
         if context != Some(known.policy.id) {

@@ -67,7 +67,7 @@ pub fn inspect(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("inspect: {error}");
+            errln!("inspect: {error}");
             ExitCode::FAILURE
         }
     }
@@ -80,7 +80,7 @@ fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bo
     let with_value = ["config", "database", "db", "retention", "rp", "path"];
     let Some(mut flags) = Flags::read(arguments, &with_value, &["measurements", "values", "compressed"])?
     else {
-        print!("{HELP}");
+        out!("{HELP}");
         return Ok(true);
     };
     let command =
@@ -127,7 +127,7 @@ struct Damages(u64);
 impl Damages {
     fn tell(&mut self, damage: impl std::fmt::Display) {
         self.0 += 1;
-        eprintln!("damaged: {damage}");
+        errln!("damaged: {damage}");
     }
 
     fn is_none(&self) -> bool {

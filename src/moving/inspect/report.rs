@@ -38,9 +38,16 @@ impl Sums {
 /// A line for each group of shards; whether nothing is damaged.
 pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
     let mut damages = begin(place);
-    println!(
+    outln!(
         "{:>7} {:17} {:17} {:>6} {:>9} {:>10} {:>14} {:>10}  policy",
-        "group", "from", "to", "files", "blocks", "series", "values", "size"
+        "group",
+        "from",
+        "to",
+        "files",
+        "blocks",
+        "series",
+        "values",
+        "size"
     );
     let mut all = Sums::default();
     for of_group in shards.chunk_by(|a, b| a.group == b.group) {
@@ -61,7 +68,7 @@ pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
             let time = |at| chrono::DateTime::from_timestamp_nanos(at).format("%Y-%m-%dT%H:%MZ").to_string();
             (time(known.group.start), time(known.group.end))
         });
-        println!(
+        outln!(
             "{:>7} {from:17} {to:17} {:>6} {:>9} {:>10} {:>14} {:>10}  {}",
             of_group[0].group,
             sums.files,
@@ -73,7 +80,7 @@ pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
         );
         all.add(sums);
     }
-    println!(
+    outln!(
         "{:>43} {:>6} {:>9} {:>10} {:>14} {:>10}",
         "in all",
         all.files,
@@ -88,7 +95,7 @@ pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
 /// A line for each measurement; whether nothing is damaged.
 pub fn by_measurement(place: &Place, shards: &[Shard]) -> Result<bool> {
     let mut damages = begin(place);
-    println!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
+    outln!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
     for of_policy in shards.chunk_by(|a, b| a.policy() == b.policy()) {
         let mut measurements = BTreeMap::new();
         for shard in of_policy {
@@ -100,7 +107,7 @@ pub fn by_measurement(place: &Place, shards: &[Shard]) -> Result<bool> {
         }
         let policy = of_policy[0].policy();
         for (name, sums) in measurements {
-            println!(
+            outln!(
                 "{:>9} {:>14} {:>10}  {policy}.{}",
                 sums.blocks,
                 sums.values,
@@ -118,7 +125,7 @@ fn begin(place: &Place) -> Damages {
     place.damages.iter().for_each(|damage| damages.tell(damage));
     let kind = if place.is_backup { "backup" } else { "data folder" };
     let nodes = catalogue.nodes.len();
-    println!(
+    outln!(
         "{}: {kind} of {}, {} databases, {} users\n",
         place.root.display(),
         if nodes > 1 { format!("a cluster of {nodes} nodes") } else { "one node".to_owned() },

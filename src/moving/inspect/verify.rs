@@ -43,7 +43,7 @@ pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
         let group = of_group[0].group;
         let types = block_on(read_journal(place, &format!("data/{group}/fields")));
         tell_journal(place, types, &mut damages);
-        println!(
+        outln!(
             "{}, group {group}: {} files, {}, {}",
             of_group[0].policy(),
             read.files - files,
@@ -59,7 +59,7 @@ pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
             block_on(check_wal(place, wal, &replayed, &mut damages));
         }
     }
-    println!(
+    outln!(
         "{} files, {} in {} s: {}",
         read.files,
         size(read.bytes),
@@ -100,7 +100,7 @@ fn note_others(place: &Place, shard: &Shard, manifest: &Manifest) {
     let named: BTreeSet<String> = manifest.files.iter().map(|file| file_name(file.id)).collect();
     for entry in block_on(place.disk.list(&shard.folder())).unwrap_or_default() {
         if entry.name != "manifest" && !named.contains(&entry.name) {
-            println!("note: {}/{} is not in use, {}", shard.folder(), entry.name, size(entry.length));
+            outln!("note: {}/{} is not in use, {}", shard.folder(), entry.name, size(entry.length));
         }
     }
 }
@@ -147,9 +147,9 @@ async fn check_wal(place: &Place, wal: u64, replayed: &HashMap<u64, Vec<(u64, u6
         }
     }
     let report = replay.report().clone();
-    println!("write-ahead log {wal}: {} records, {waiting} entries that are in no file yet", report.records);
+    outln!("write-ahead log {wal}: {} records, {waiting} entries that are in no file yet", report.records);
     if let Some((file, offset)) = &report.torn {
-        println!("note: {file} is cut off at byte {offset}, as after a kill: that was not acknowledged");
+        outln!("note: {file} is cut off at byte {offset}, as after a kill: that was not acknowledged");
     }
     tell_journal(place, Ok(report), damages);
 }
