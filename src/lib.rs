@@ -8,6 +8,10 @@
 /// The version of InfluxDB whose interface is spoken; clients decide by it what they may use.
 pub const INFLUXDB_VERSION: &str = "1.8.10";
 
+/// The Git branch and commit of this build, or "unknown" if it was not built from a checkout.
+pub const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
+pub const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
+
 #[macro_use]
 pub mod print;
 

@@ -111,6 +111,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     settled::watch(&folders.data)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
+        commit = crate::BUILD_COMMIT,
         cores = resources.cores,
         core_mib = resources.core_bytes >> 20,
         files = host.files,

@@ -10,7 +10,7 @@ use tidemark::config::{ConfigError, Effective, Secrets};
 use tidemark::http::INFLUXDB_VERSION;
 use tidemark::runtime::allocator::keep_freed_memory;
 use tidemark::server::{self, RunOptions};
-use tidemark::{errln, moving, out, outln};
+use tidemark::{BUILD_BRANCH, BUILD_COMMIT, errln, moving, out, outln};
 
 /// Freed on another core than it was made on: heaps of their own per thread keep that cheap.
 #[global_allocator]
@@ -77,6 +77,7 @@ fn main() -> ExitCode {
     let mut arguments: Vec<String> = std::env::args().skip(1).collect();
     let command = match arguments.first() {
         Some(first) if matches!(first.as_str(), "-h" | "-help" | "--help") => "help".to_owned(),
+        Some(first) if matches!(first.as_str(), "-version" | "--version") => "version".to_owned(),
         Some(first) if !first.starts_with('-') => arguments.remove(0),
         _ => "run".to_owned(),
     };
@@ -92,7 +93,7 @@ fn main() -> ExitCode {
         "run" => run(&arguments),
         "config" => config(&arguments),
         "version" => {
-            outln!("Tidemark v{} (git: unknown unknown)", env!("CARGO_PKG_VERSION"));
+            outln!("Tidemark v{} (git: {BUILD_BRANCH} {BUILD_COMMIT})", env!("CARGO_PKG_VERSION"));
             outln!("serves the interface of InfluxDB v{INFLUXDB_VERSION}");
             Ok(())
         }

@@ -139,8 +139,8 @@ impl Environment for NodeEnvironment {
             (
                 "build",
                 vec![
-                    ("Branch", text("unknown")),
-                    ("Commit", text("unknown")),
+                    ("Branch", text(crate::BUILD_BRANCH)),
+                    ("Commit", text(crate::BUILD_COMMIT)),
                     ("Version", text(env!("CARGO_PKG_VERSION"))),
                 ],
             ),

@@ -83,3 +83,16 @@ fn output_to_a_full_disk_is_an_error() {
     let output = tidemarkd(&["config", "-config", "/dev/null"]).stdout(full).output().expect("it runs");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
 }
+
+#[test]
+fn every_spelling_of_version_prints_the_commit() {
+    let expected = format!("(git: {} {})", tidemark::BUILD_BRANCH, tidemark::BUILD_COMMIT);
+    for argument in ["version", "-version", "--version"] {
+        let output = printed(&tidemarkd(&[argument]).output().expect("it runs"));
+        assert!(output.starts_with("Tidemark v") && output.contains(&expected), "{output}");
+    }
+    let mut git = Command::new("git");
+    git.args(["--git-dir=.git", "rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR"));
+    let is_checkout = git.output().is_ok_and(|output| output.status.success());
+    assert_eq!(tidemark::BUILD_COMMIT != "unknown", is_checkout);
+}
