@@ -12,12 +12,12 @@ use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{TimeRange, Version, series_key};
-use tidemark_engine::scan::Scan;
-use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest, ShardRef, TagFilter};
+use tidemark_engine::scan::request::{ShardRef, TagFilter};
 use tidemark_engine::store::{DeleteRequest, MARK_ALONE, ShardWrite, Store, StoreOptions};
 
+use crate::support::scan::scan;
 use crate::support::{
-    Model, Point, SECOND, batch_of, field_type, open, options, run, settle, shard_of, shards, tidy, write_to,
+    Model, Point, SECOND, batch_of, open, options, retyped, run, settle, shard_of, shards, tidy, write_to,
 };
 
 #[derive(Debug, Clone)]
@@ -42,13 +42,18 @@ enum Step {
 }
 
 fn point() -> impl Strategy<Value = Point> {
-    let fields = prop::collection::btree_map(0u8..3, any::<u8>(), 1..4);
+    // A field mostly has the type of its number, and sometimes any type.
+    let value = (prop::option::weighted(0.2, 0u8..5), any::<u8>());
+    let fields = prop::collection::btree_map(0u8..3, value, 1..4);
     let time = prop_oneof![6 => 0i64..6, 1 => 0i64..900];
     (0u8..2, time, fields).prop_map(|(tag, time, fields)| Point {
         measurement: 0,
         tag,
         time,
-        fields: fields.into_iter().collect(),
+        fields: fields
+            .into_iter()
+            .map(|(field, (other, seed))| (retyped(field, other.unwrap_or(field)), seed))
+            .collect(),
     })
 }
 
@@ -100,7 +105,10 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
                 .into_values()
                 .map(|points| {
                     let shard = shard_of(points[0]);
-                    ShardWrite { shard: shard.shard, group: shard.group, batch: batch_of(&points, version) }
+                    // The coordinator has checked the types.
+                    let mut batch = batch_of(&points, version);
+                    batch.set_checked();
+                    ShardWrite { shard: shard.shard, group: shard.group, batch }
                 })
                 .collect();
             for write in &writes {
@@ -126,43 +134,6 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
     }
 }
 
-/// All rows as a query reads them, or of each series the first one in this direction.
-async fn scan(store: &Store<SimDisk>, descending: bool, limit: u64) -> Result<Model> {
-    let names: Vec<Vec<u8>> = (0..3).map(|kind| vec![b'f', b'0' + kind]).collect();
-    let columns = (0..3u8).zip(&names).map(|(kind, name)| ScanColumn::Field {
-        name: name.clone(),
-        as_type: field_type(kind),
-        cast: false,
-    });
-    let request = ScanRequest {
-        shards: shards(),
-        measurement: b"m0".to_vec(),
-        time: TimeRange::ALL,
-        series: None,
-        rows: None,
-        columns: columns.collect(),
-        dimensions: vec![b"t".to_vec()],
-        descending,
-        output: ScanOutput::Rows { limit, ahead: false },
-        budget_bytes: 1 << 20,
-        series_max: 0,
-    };
-    let mut scan = Scan::start(store.views(&shards()).await?, request, None).await?;
-    let mut model = Model::new();
-    while let Some(chunk) = scan.next().await? {
-        let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { continue };
-        for (row, time) in times.iter().enumerate() {
-            let series = model.entry(series_keys[series[row] as usize].clone()).or_default();
-            let values = names
-                .iter()
-                .zip(&columns)
-                .filter_map(|(name, column)| Some((name.clone(), column.get(row)?)));
-            series.insert(*time, values.collect());
-        }
-    }
-    Ok(model)
-}
-
 /// One copy that gets the events in its order.
 struct Copy<'a> {
     events: &'a [Event],
@@ -185,7 +156,7 @@ impl Copy<'_> {
 
     async fn check(&self, store: &Store<SimDisk>, after: &str) {
         let expected = self.expected();
-        let held = scan(store, false, 0).await.expect("reads");
+        let held = scan(store, 0, false, 0).await.expect("reads");
         assert_eq!(tidy(held), expected, "after {after}, order {:?}, {} arrived", self.order, self.arrived);
         for descending in [false, true] {
             let mut first = expected.clone();
@@ -193,7 +164,7 @@ impl Copy<'_> {
                 let time = if descending { series.keys().next_back() } else { series.keys().next() }.copied();
                 series.retain(|other, _| Some(*other) == time);
             }
-            let held = scan(store, descending, 1).await.expect("reads");
+            let held = scan(store, 0, descending, 1).await.expect("reads");
             assert_eq!(tidy(held), first, "the ends after {after}, order {:?}", self.order);
         }
     }
@@ -275,7 +246,7 @@ async fn held_at_the_end(store: &Store<SimDisk>) -> Model {
         assert!(view.files.len() <= 1 && view.tombstones.is_empty());
         assert!(view.files.iter().all(|file| file.entry.versions.is_none()), "no version is kept for ever");
     }
-    tidy(scan(store, false, 0).await.expect("reads"))
+    tidy(scan(store, 0, false, 0).await.expect("reads"))
 }
 
 /// Gives one copy what another has that was written between two clocks.
@@ -325,7 +296,7 @@ fn a_copy_of_a_shard_outlives_a_power_cut_right_after_it_came() {
         run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("taken");
     }
     let back = block_on(open(&disk.crash(), peers())).expect("opens");
-    assert_eq!(tidy(run(&back, scan(&back, false, 0)).expect("reads")), tidy(model));
+    assert_eq!(tidy(run(&back, scan(&back, 0, false, 0)).expect("reads")), tidy(model));
 }
 
 #[test]
@@ -350,7 +321,7 @@ fn a_copy_that_is_made_beside_writes_has_all_that_it_calls_settled() {
     run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("taken");
     let mut settled = Model::new();
     write_to(&mut settled, &(1..manifest.settled.0 as i64).map(point).collect::<Vec<_>>());
-    assert_eq!(tidy(run(&joining, scan(&joining, false, 0)).expect("reads")), tidy(settled));
+    assert_eq!(tidy(run(&joining, scan(&joining, 0, false, 0)).expect("reads")), tidy(settled));
 }
 
 #[test]
@@ -367,7 +338,7 @@ fn a_shard_that_comes_back_to_a_node_gets_nothing_of_its_first_stay_from_the_wal
         run(&store, store.take_copy(shard, &copy, &[store.replayed(shard)], now)).expect("taken");
     }
     let back = block_on(open(&disk.crash(), peers())).expect("opens");
-    assert_eq!(tidy(run(&back, scan(&back, false, 0)).expect("reads")), Model::new());
+    assert_eq!(tidy(run(&back, scan(&back, 0, false, 0)).expect("reads")), Model::new());
 }
 
 proptest! {
@@ -455,7 +426,7 @@ fn a_node_whose_peers_are_gone_keeps_what_won_and_goes_by_arrival_from_then_on()
     let holds = async |store: &Store<SimDisk>, seed| {
         let mut expected = Model::new();
         apply(&mut expected, &write(seed));
-        assert_eq!(scan(store, false, 0).await.expect("reads"), expected);
+        assert_eq!(scan(store, 0, false, 0).await.expect("reads"), expected);
     };
     let (disk, mut now) = (SimDisk::new(1), SECOND);
     let store = block_on(open(&disk, peers())).expect("opens");
@@ -510,8 +481,8 @@ fn a_late_delete_that_a_start_carries_out_again_takes_nothing_newer() {
         store.set_mark(60);
         settle(&store, now).await.expect("settles");
         assert_eq!((store.stats().compactions, store.stats().cache_rows_now), (1, 40));
-        assert_eq!(scan(&store, false, 0).await.expect("reads"), expected);
+        assert_eq!(scan(&store, 0, false, 0).await.expect("reads"), expected);
     });
     let store = block_on(open(&disk.crash(), options())).expect("opens");
-    assert_eq!(run(&store, scan(&store, false, 0)).expect("reads"), expected);
+    assert_eq!(run(&store, scan(&store, 0, false, 0)).expect("reads"), expected);
 }

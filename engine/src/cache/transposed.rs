@@ -11,9 +11,9 @@ use super::scattered::Scattered;
 use super::take;
 use crate::index::active::{Shape, ShapePosition};
 use crate::limits::{CELLS_MAX, PIECE_BYTES_MAX, rows_max};
-use crate::model::batch::{take_value, value_length};
+use crate::model::batch::value_length;
 use crate::model::varint::{take_varint, unzigzag};
-use crate::model::{Column, ColumnData, Field, FieldType, Rows, Value, Version, versions};
+use crate::model::{Column, ColumnData, Field, FieldType, Rows, Version, versions};
 
 /// Cells that rows fill at most which are moved to their places in columns, and bytes of the values they came as.
 const MOVED_CELLS_MAX: usize = 2 * CELLS_MAX;
@@ -151,6 +151,8 @@ struct Layout {
     shape: Option<ShapePosition>,
     /// Per field, its column.
     columns: Vec<Option<usize>>,
+    /// The columns that hold the shape's fields with other types. Found when a row is first overwritten.
+    other_types: Option<Vec<usize>>,
     places: Places,
     /// Rows that all columns there are have room for, and bytes of values as they came.
     rows_max: usize,
@@ -166,20 +168,35 @@ struct Layout {
     versions: Option<usize>,
 }
 
-/// Finds the column of a field by its name. It follows as columns are added; empty as long as they are few.
+/// Finds the columns of a field. It follows as columns are added; empty as long as they are few.
 #[derive(Debug, Default)]
 struct Places(HashTable<u32>);
 
 impl Places {
-    fn position(&mut self, fields: &[Field], name: &[u8]) -> Option<usize> {
+    /// Returns the column with this name and type.
+    fn position(&mut self, fields: &[Field], field: &Field) -> Option<usize> {
         if fields.len() <= WALKED_MAX {
-            return fields.iter().position(|field| field.name == name);
+            return fields.iter().position(|known| known == field);
         }
+        self.candidates(fields, field).find(|at| fields[*at] == *field)
+    }
+
+    /// Adds the columns with this name and another type to `found`.
+    fn other_types(&mut self, fields: &[Field], field: &Field, found: &mut Vec<usize>) {
+        let is_other = |at: &usize| fields[*at].is_retyped(field);
+        if fields.len() <= WALKED_MAX {
+            return found.extend((0..fields.len()).filter(is_other));
+        }
+        found.extend(self.candidates(fields, field).filter(is_other));
+    }
+
+    /// Returns the columns that may have this field's name.
+    fn candidates(&mut self, fields: &[Field], field: &Field) -> impl Iterator<Item = usize> {
         let hash = |at: u32| xxh3_64(&fields[at as usize].name);
         for at in self.0.len() as u32..fields.len() as u32 {
             self.0.insert_unique(hash(at), at, |at| hash(*at));
         }
-        self.0.find(xxh3_64(name), |at| fields[*at as usize].name == name).map(|at| *at as usize)
+        self.0.iter_hash(xxh3_64(&field.name)).map(|at| *at as usize)
     }
 }
 
@@ -266,7 +283,7 @@ impl<'a> Transposed<'a> {
         } else {
             for (field, column) in self.shapes[shape as usize].fields.iter().zip(&self.layout.columns) {
                 match *column {
-                    Some(at) => push_value(&mut self.rows.columns[at], field.field_type, &mut values),
+                    Some(at) => push_value(&mut self.rows.columns[at], &mut values),
                     None => pass_value(field.field_type, &mut values),
                 }
             }
@@ -297,18 +314,25 @@ impl<'a> Transposed<'a> {
     fn merge(&mut self, shape: ShapePosition, mut values: &[u8]) {
         (self.layout.is_merged, self.has_merged) = (true, true);
         let last = self.rows.times.len() - 1;
-        for (field, column) in self.shapes[shape as usize].fields.iter().zip(&self.layout.columns) {
+        let fields = &self.shapes[shape as usize].fields;
+        let other_types = self.layout.other_types.get_or_insert_with(|| {
+            let mut found = Vec::new();
+            fields
+                .iter()
+                .for_each(|field| self.layout.places.other_types(&self.rows.fields, field, &mut found));
+            found
+        });
+        for &at in other_types.iter() {
+            let replaced = &mut self.rows.columns[at];
+            replaced.truncate(last.min(replaced.len()));
+        }
+        for (field, column) in fields.iter().zip(&self.layout.columns) {
             let Some(column) = column.map(|at| &mut self.rows.columns[at]) else {
                 pass_value(field.field_type, &mut values);
                 continue;
             };
-            // One of another type does not count.
-            if column.field_type() != field.field_type {
-                pass_value(field.field_type, &mut values);
-                continue;
-            }
             column.truncate(last);
-            push_value(column, field.field_type, &mut values);
+            push_value(column, &mut values);
         }
     }
 
@@ -365,6 +389,7 @@ impl<'a> Transposed<'a> {
                 .iter()
                 .all(|column| column.present.is_none() && column.field_type() == FieldType::Integer);
         self.layout.columns = columns;
+        self.layout.other_types = None;
         self.layout.shape = Some(shape);
         true
     }
@@ -378,7 +403,7 @@ impl<'a> Transposed<'a> {
             let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.has(&field.name));
             // A shape has a field once, so that what is new here need not be looked for.
             columns.push(is_wanted.then(|| {
-                self.layout.places.position(known, &field.name).unwrap_or_else(|| {
+                self.layout.places.position(known, field).unwrap_or_else(|| {
                     new.push(field);
                     known.len() + new.len() - 1
                 })
@@ -456,33 +481,27 @@ fn pass_value(field_type: FieldType, values: &mut &[u8]) {
     *values = &values[length..];
 }
 
-/// Takes one value off the front of `values` and onto the end of `column`.
+/// Takes one value of the column's type off the front of `values` and onto the end of `column`.
 #[inline]
-fn push_value(column: &mut Column, field_type: FieldType, values: &mut &[u8]) {
-    match (&mut column.data, field_type) {
-        (ColumnData::Integer(out), FieldType::Integer) => out.push(unzigzag(take(values))),
-        (ColumnData::Unsigned(out), FieldType::Unsigned) => out.push(take(values)),
-        (ColumnData::Float(out), FieldType::Float) => {
+fn push_value(column: &mut Column, values: &mut &[u8]) {
+    match &mut column.data {
+        ColumnData::Integer(out) => out.push(unzigzag(take(values))),
+        ColumnData::Unsigned(out) => out.push(take(values)),
+        ColumnData::Float(out) => {
             let (head, rest) = values.split_first_chunk::<8>().expect("BUG: a float of the cache is cut");
             *values = rest;
             out.push(f64::from_le_bytes(*head));
         }
-        (ColumnData::Boolean(out), FieldType::Boolean) => {
+        ColumnData::Boolean(out) => {
             let (head, rest) = values.split_first().expect("BUG: a boolean of the cache is cut");
             *values = rest;
             out.push(*head != 0);
         }
-        (ColumnData::String(out), FieldType::String) => {
+        ColumnData::String(out) => {
             let length = take(values) as usize;
             let (head, rest) = values.split_at(length);
             *values = rest;
             out.push(head);
-        }
-        // A field whose type changed after its measurement was dropped: the other type's values count as absent.
-        _ => {
-            let value: Option<Value> = take_value(values, field_type);
-            column.push(value.as_ref());
-            return;
         }
     }
     if let Some(present) = &mut column.present {

@@ -173,7 +173,7 @@ impl<D: Disk> Lane<D> {
                 .schema
                 .field(field)
                 .ok_or_else(|| self.reader.corrupted(block.page_offset(), "block entry: unknown field"))?;
-            rows.fields.push(Field { name: entry.name.clone(), field_type: entry.field_type });
+            rows.fields.push(Field { name: entry.name.clone(), field_type: column.field_type() });
             rows.columns.push(column);
         }
         Ok(rows)

@@ -126,12 +126,14 @@ pub(crate) async fn read_piece(
     }
 }
 
-/// Adds rows to the writer's series.
+/// Adds rows to the writer's series. A column whose values were all replaced or deleted stays out of the file's
+/// schema, where its type could take precedence over the one that has the values.
 pub(super) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) -> Result<()> {
     let columns: SmallVec<[(FieldId, &Column); 16]> = rows
         .fields
         .iter()
         .zip(&rows.columns)
+        .filter(|(_, column)| column.has_values())
         .map(|(field, column)| (writer.field(&field.name, field.field_type), column))
         .collect();
     writer.write_rows(&rows.times, &columns).await

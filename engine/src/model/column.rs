@@ -201,6 +201,11 @@ impl Column {
         self.present.as_ref().is_none_or(|bits| bits.get(at))
     }
 
+    /// Returns whether any row has a value.
+    pub fn has_values(&self) -> bool {
+        !self.is_empty() && self.present.as_ref().is_none_or(|bits| bits.words.iter().any(|word| *word != 0))
+    }
+
     /// Takes all rows out; the memory stays.
     pub fn clear(&mut self) {
         match &mut self.data {

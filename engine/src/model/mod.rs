@@ -12,6 +12,7 @@ pub mod field;
 pub mod id;
 pub mod kernel;
 mod late_runs;
+mod mixed_types;
 mod row_order;
 pub mod rows;
 pub mod series_key;

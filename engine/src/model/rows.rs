@@ -2,7 +2,7 @@
 //!
 //! The rule of the whole engine, in one place: rows of one timestamp are one row; of each field the value that came
 //! last stays; a field absent in the later row keeps the earlier value. Where rows carry versions these decide what counts
-//! as last: see versions.rs.
+//! as last: see versions.rs. The rule holds across types: see mixed_types.rs.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use super::field::FieldType;
 use super::row_order::time_order;
 use super::time::TimeRange;
 
-/// Name and type of a field.
+/// Name and type of a field. Together they identify a column.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Field {
     pub name: Vec<u8>,
@@ -28,7 +28,7 @@ pub struct Rows {
 }
 
 /// Fields up to which a look-up walks them all.
-const WALKED_MAX: usize = 16;
+pub(super) const WALKED_MAX: usize = 16;
 
 /// Finds fields by their names: a measurement may have thousands.
 pub enum FieldFinder<'a> {
@@ -44,7 +44,7 @@ impl<'a> FieldFinder<'a> {
         Self::Many(fields.iter().enumerate().map(|(at, field)| (field.name.as_slice(), at)).collect())
     }
 
-    /// Position of a field; its type is not compared.
+    /// Returns the position of a column of this name: any of them, if the field has several types.
     pub fn position(&self, name: &[u8]) -> Option<usize> {
         match self {
             Self::Few(fields) => fields.iter().position(|field| field.name == name),
@@ -67,9 +67,9 @@ impl Rows {
         8 * self.len() + self.columns.iter().map(Column::bytes).sum::<usize>()
     }
 
-    /// Position of a field; its type is not compared.
-    pub fn field(&self, name: &[u8]) -> Option<usize> {
-        self.fields.iter().position(|field| field.name == name)
+    /// Returns the position of the column with this name and type.
+    pub fn position(&self, field: &Field) -> Option<usize> {
+        self.fields.iter().position(|known| known == field)
     }
 
     /// For many look-ups by name.
@@ -77,12 +77,11 @@ impl Rows {
         FieldFinder::new(&self.fields)
     }
 
-    /// Appends rows that came later. Fields of the same name must have the same type; a value of another type is
-    /// left out, as the field would have been refused.
+    /// Appends rows that came later. A new field, or a new type of a field, gets a column of its own.
     pub fn append(&mut self, later: &Rows) {
         let before = self.len();
         for (field, column) in later.fields.iter().zip(&later.columns) {
-            let at = self.field(&field.name).unwrap_or_else(|| {
+            let at = self.position(field).unwrap_or_else(|| {
                 self.fields.push(field.clone());
                 self.columns.push(Column::absent_rows(field.field_type, before));
                 self.fields.len() - 1
@@ -127,18 +126,33 @@ impl Rows {
         if self.has_versions() {
             return self.merge_by_version(&order, &ends);
         }
-        for column in &mut self.columns {
-            *column = column.gather_last(&order, &ends);
+        for columns in self.columns_by_name() {
+            let winners = self.last_with_value(&columns, &order, &ends);
+            for at in columns {
+                self.columns[at] = self.columns[at].picked(&winners);
+            }
         }
         self.times = ends.iter().map(|&end| self.times[order[end as usize - 1] as usize]).collect();
+    }
+
+    /// Returns, for each group of rows `order[ends[i-1]..ends[i]]`, the last one that has a value in any of
+    /// `columns`, or the last one if none has.
+    pub(super) fn last_with_value(&self, columns: &[usize], order: &[u32], ends: &[u32]) -> Vec<u32> {
+        let mut start = 0;
+        let last_of = |&end: &u32| {
+            let rows = &order[std::mem::replace(&mut start, end as usize)..end as usize];
+            let last =
+                rows.iter().rev().find(|&&row| self.column_with_value(columns, row as usize).is_some());
+            last.or(rows.last()).copied().unwrap_or(0)
+        };
+        ends.iter().map(last_of).collect()
     }
 
     /// Appends the rows at these positions of `from`, which has the same fields in the same order; versions of fields may
     /// have come behind them.
     pub(crate) fn append_picked(&mut self, from: &Rows, picked: &[u32]) {
-        let ends: Vec<u32> = (1..=picked.len() as u32).collect();
         for (column, from) in self.columns.iter_mut().zip(&from.columns) {
-            column.append(&from.gather_last(picked, &ends));
+            column.append(&from.picked(picked));
         }
         self.columns[from.columns.len()..].iter_mut().for_each(|column| column.append_absent(picked.len()));
         self.times.extend(picked.iter().map(|&at| from.times[at as usize]));
@@ -245,9 +259,8 @@ impl Rows {
             .filter(|&at| self.columns.iter().any(|column| column.is_present(at as usize)))
             .collect();
         if keep.len() < self.len() {
-            let ends: Vec<u32> = (1..=keep.len() as u32).collect();
             for column in &mut self.columns {
-                *column = column.gather_last(&keep, &ends);
+                *column = column.picked(&keep);
             }
             self.times = keep.iter().map(|&at| self.times[at as usize]).collect();
         }
@@ -292,7 +305,7 @@ impl Column {
         present.len = len;
     }
 
-    /// Adds all rows of `later`; where the types differ they count as absent.
+    /// Adds all rows of `later`, which must have the same type.
     pub fn append(&mut self, later: &Column) {
         let before = self.len();
         match (&mut self.data, &later.data) {
@@ -305,10 +318,7 @@ impl Column {
                 values.bytes.extend_from_slice(&more.bytes);
                 values.ends.extend(more.ends.iter().map(|end| base + end));
             }
-            _ => {
-                self.append_absent(later.len());
-                return;
-            }
+            _ => panic!("BUG: a column was appended to one of another type"),
         }
         match (&mut self.present, &later.present) {
             (None, None) => {}
@@ -391,37 +401,27 @@ impl Column {
         }
     }
 
-    /// One row per entry of `ends`: the last present one of the rows `order[ends[i-1]..ends[i]]`.
-    pub(crate) fn gather_last(&self, order: &[u32], ends: &[u32]) -> Self {
-        let mut picked: Vec<u32> = Vec::with_capacity(ends.len());
-        let mut present = Bitmap::filled(ends.len(), true);
-        let mut absent = 0;
-        let mut start = 0;
-        for (slot, &end) in ends.iter().enumerate() {
-            let rows = &order[start..end as usize];
-            start = end as usize;
-            let last = rows.iter().rev().find(|&&at| self.is_present(at as usize));
-            if last.is_none() {
-                present.set(slot, false);
-                absent += 1;
-            }
-            // An absent slot takes the zero that stands at any absent row.
-            picked.push(last.or(rows.last()).copied().unwrap_or(0));
-        }
+    /// Returns the rows at these positions, in this order.
+    pub(crate) fn picked(&self, picked: &[u32]) -> Self {
         let data = match &self.data {
-            ColumnData::Float(values) => ColumnData::Float(pick(values, &picked)),
-            ColumnData::Integer(values) => ColumnData::Integer(pick(values, &picked)),
-            ColumnData::Unsigned(values) => ColumnData::Unsigned(pick(values, &picked)),
-            ColumnData::Boolean(values) => ColumnData::Boolean(pick(values, &picked)),
+            ColumnData::Float(values) => ColumnData::Float(pick(values, picked)),
+            ColumnData::Integer(values) => ColumnData::Integer(pick(values, picked)),
+            ColumnData::Unsigned(values) => ColumnData::Unsigned(pick(values, picked)),
+            ColumnData::Boolean(values) => ColumnData::Boolean(pick(values, picked)),
             ColumnData::String(values) => {
                 let mut out = StringColumn::default();
-                for &at in &picked {
+                for &at in picked {
                     out.push(values.get(at as usize));
                 }
                 ColumnData::String(out)
             }
         };
-        Self { data, present: (absent > 0).then_some(present) }
+        let present = self.present.as_ref().map(|bits| {
+            let mut present = Bitmap::filled(picked.len(), false);
+            picked.iter().enumerate().for_each(|(slot, &at)| present.set(slot, bits.get(at as usize)));
+            present
+        });
+        Self { data, present: present.filter(|bits| bits.count() < bits.len) }
     }
 }
 
@@ -488,7 +488,7 @@ mod tests {
             for (field, column) in rows.fields.iter().zip(&rows.columns) {
                 assert_eq!(column.len(), rows.len());
                 if let Some(value) = column.get(at) {
-                    model.entry(time).or_default().insert(field.name.clone(), value);
+                    assert_eq!(model.entry(time).or_default().insert(field.name.clone(), value), None);
                 }
             }
         }
@@ -559,8 +559,9 @@ mod tests {
                     let mut row = Rows { times: vec![*time], ..Rows::default() };
                     for (kind, seed) in fields {
                         let field_type = TYPES[*kind];
-                        let name = vec![b'a' + *kind as u8];
-                        if row.field(&name).is_none() {
+                        // Three names share the five types.
+                        let name = vec![b'a' + *kind as u8 % 3];
+                        if row.finder().position(&name).is_none() {
                             let mut column = Column::empty(field_type);
                             column.push(Some(&value(field_type, *seed)));
                             model.entry(*time).or_default().insert(name.clone(), value(field_type, *seed));

@@ -45,10 +45,7 @@ fn width_of(sources: &[Rows], rows: usize) -> usize {
     }
     match sources {
         [first, others @ ..] if others.iter().all(|other| other.fields == first.fields) => first.fields.len(),
-        _ => {
-            let names = sources.iter().flat_map(|rows| &rows.fields).map(|field| field.name.as_slice());
-            names.collect::<HashSet<_>>().len()
-        }
+        _ => sources.iter().flat_map(|rows| &rows.fields).collect::<HashSet<_>>().len(),
     }
 }
 

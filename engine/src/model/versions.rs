@@ -11,6 +11,7 @@
 //! those with one, unless their file says more ([`Rows::count_as`]); among themselves, and of equal versions, the one that came
 //! last stays.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::column::{Bitmap, Column, ColumnData};
@@ -116,22 +117,24 @@ impl Rows {
         let newest: Vec<&[u8]> =
             ends.iter().map(|&end| versions.of_row(rows[end as usize - 1] as usize)).collect();
         let (mut fields, mut columns, mut of_values) = (Vec::new(), Vec::new(), Vec::new());
-        for (at, (field, column)) in self.fields.iter().zip(&self.columns).enumerate() {
-            if is_version(&field.name) {
+        for same_name in self.columns_by_name() {
+            let (first, name) = (same_name[0], &self.fields[same_name[0]].name);
+            if is_version(name) {
                 continue;
             }
-            let order = by_version(order, ends, |row| versions.of_value(at, row));
-            fields.push(field.clone());
-            columns.push(column.gather_last(&order, ends));
-            let (mut start, mut others) = (0, Column::empty(FieldType::String));
-            for (&end, newest) in ends.iter().zip(&newest) {
-                let mut rows = order[start..end as usize].iter().rev().map(|&row| row as usize);
-                let winner = rows.find(|&row| column.is_present(row));
-                let version = winner.map(|row| versions.of_value(at, row));
-                others.push_text(version.filter(|version| version != newest));
-                start = end as usize;
+            let order = by_version(order, ends, |row| versions.of_value(first, row));
+            let winners = self.last_with_value(&same_name, &order, ends);
+            for &at in &same_name {
+                fields.push(self.fields[at].clone());
+                columns.push(self.columns[at].picked(&winners));
             }
-            of_values.push((name_for(&field.name), others));
+            let mut others = Column::empty(FieldType::String);
+            for (&row, newest) in winners.iter().zip(&newest) {
+                let winner = self.column_with_value(&same_name, row as usize);
+                let version = winner.map(|at| versions.of_value(at, row as usize));
+                others.push_text(version.filter(|version| version != newest));
+            }
+            of_values.push((name_for(name), others));
         }
         let mut of_rows = Column::empty(FieldType::String);
         newest.iter().for_each(|version| of_rows.push_text((!version.is_empty()).then_some(version)));
@@ -143,7 +146,7 @@ impl Rows {
     /// Adds columns of versions behind those of the fields, where they have any.
     fn put_versions(&mut self, of_rows: Column, of_values: Vec<(Vec<u8>, Column)>) {
         let all = std::iter::once((NAME.to_vec(), of_rows)).chain(of_values);
-        for (name, column) in all.filter(|(_, column)| has_any(column)) {
+        for (name, column) in all.filter(|(_, column)| column.has_values()) {
             self.fields.push(Field { name, field_type: FieldType::String });
             self.columns.push(column);
         }
@@ -159,8 +162,10 @@ impl Rows {
             |version: &&[u8]| version.len() == from.len() && !(&from[..]..&to[..]).contains(version);
         let (mut of_rows, mut of_values) = (Column::empty(FieldType::String), Vec::new());
         (0..self.len()).for_each(|row| of_rows.push_text(Some(versions.of_row(row)).filter(is_kept)));
+        // The types of a field share one column of versions.
+        let mut seen = BTreeSet::new();
         for (at, column) in versions.of_values.iter().enumerate() {
-            let Some(column) = column else { continue };
+            let Some(column) = column.filter(|_| seen.insert(&self.fields[at].name)) else { continue };
             let mut left = Column::empty(FieldType::String);
             for row in 0..self.len() {
                 let version = text(column, row).map(|version| if is_kept(&version) { version } else { &[] });
@@ -188,41 +193,44 @@ impl Rows {
         let last_settled = to_bytes(last_before(settled));
         let mut newest: Vec<&[u8]> = vec![&[]; self.len()];
         let (mut fields, mut columns, mut of_values) = (Vec::new(), Vec::new(), Vec::new());
-        for (at, column) in self.columns.iter().enumerate() {
-            if is_version(&self.fields[at].name) {
+        for same_name in self.columns_by_name() {
+            let name = &self.fields[same_name[0]].name;
+            if is_version(name) {
                 continue;
             }
-            let mut left = Column::empty(column.field_type());
-            let mut kept: Vec<&[u8]> = Vec::with_capacity(self.len());
-            for (row, newest) in newest.iter_mut().enumerate() {
-                let version = versions.of_value(at, row);
-                let has_version = version.len() == since.len();
-                let version = if has_version { version } else { &last_settled[..] };
-                let is_within = version >= &since[..] && (!has_version || version < &end[..]);
-                let value = column.get(row).filter(|_| is_within);
-                left.push(value.as_ref());
-                kept.push(value.map_or(&[], |_| version));
-                *newest = (*newest).max(kept[row]);
+            let mut kept: Vec<&[u8]> = vec![&[]; self.len()];
+            for at in same_name {
+                let mut left = Column::empty(self.columns[at].field_type());
+                for (row, (kept, newest)) in kept.iter_mut().zip(&mut newest).enumerate() {
+                    let version = versions.of_value(at, row);
+                    let has_version = version.len() == since.len();
+                    let version = if has_version { version } else { &last_settled[..] };
+                    let is_within = version >= &since[..] && (!has_version || version < &end[..]);
+                    let value = self.columns[at].get(row).filter(|_| is_within);
+                    left.push(value.as_ref());
+                    if value.is_some() {
+                        (*kept, *newest) = (version, version.max(*newest));
+                    }
+                }
+                fields.push(self.fields[at].clone());
+                columns.push(left);
             }
-            fields.push(self.fields[at].clone());
-            columns.push(left);
-            of_values.push(kept);
+            of_values.push((name_for(name), kept));
         }
         let left: Vec<u32> = (0..self.len() as u32).filter(|&row| !newest[row as usize].is_empty()).collect();
-        let ends: Vec<u32> = (1..=left.len() as u32).collect();
         let texts = |of: &dyn Fn(usize) -> Option<Vec<u8>>| {
             let mut column = Column::empty(FieldType::String);
             left.iter().for_each(|&row| column.push_text(of(row as usize).as_deref()));
             column
         };
         let of_rows = texts(&|row| Some(newest[row].to_vec()));
-        let of_values = of_values.iter().zip(&fields).map(|(kept, field): (_, &Field)| {
+        let of_values = of_values.into_iter().map(|(name, kept)| {
             let is_other = |row: usize| !kept[row].is_empty() && kept[row] != newest[row];
-            (name_for(&field.name), texts(&|row| is_other(row).then(|| kept[row].to_vec())))
+            (name, texts(&|row| is_other(row).then(|| kept[row].to_vec())))
         });
         let of_values = of_values.collect();
         let times = left.iter().map(|&row| self.times[row as usize]).collect();
-        self.columns = columns.iter().map(|column| column.gather_last(&left, &ends)).collect();
+        self.columns = columns.iter().map(|column| column.picked(&left)).collect();
         (self.times, self.fields) = (times, fields);
         self.put_versions(of_rows, of_values);
     }
@@ -247,7 +255,7 @@ impl Rows {
                 *column = filled;
             }
         }
-        if self.field(NAME).is_none() {
+        if self.fields.iter().all(|field| field.name != NAME) {
             let mut of_rows = Column::empty(FieldType::String);
             self.times.iter().for_each(|_| of_rows.push_text(Some(&bytes)));
             self.put_versions(of_rows, Vec::new());
@@ -277,14 +285,9 @@ impl Rows {
             columns.push(left);
         }
         let left: Vec<u32> = (0..self.len() as u32).filter(|&row| has_values[row as usize]).collect();
-        let ends: Vec<u32> = (1..=left.len() as u32).collect();
-        self.columns = columns.iter().map(|column| column.gather_last(&left, &ends)).collect();
+        self.columns = columns.iter().map(|column| column.picked(&left)).collect();
         self.times = left.iter().map(|&row| self.times[row as usize]).collect();
     }
-}
-
-fn has_any(column: &Column) -> bool {
-    !column.is_empty() && column.present.as_ref().is_none_or(|bits| bits.count() > 0)
 }
 
 impl Column {

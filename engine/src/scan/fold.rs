@@ -317,6 +317,25 @@ impl<D: Disk> Fold<'_, D> {
             }
         }
         let rows = cursor.read(self.sources, unread, &wanted).await?;
+        if !rows.has_mixed_types() {
+            return Ok(self.fold_calls(state, slot, calls, &rows).await);
+        }
+        let mut there = vec![false; calls.len()];
+        for run in rows.runs_of_one_type() {
+            let in_run = self.fold_calls(state, slot, calls, &run).await;
+            there.iter_mut().zip(in_run).for_each(|(there, in_run)| *there |= in_run);
+        }
+        Ok(there)
+    }
+
+    /// Folds rows of one window in which every field has a single column. Returns which calls had a value.
+    async fn fold_calls(
+        &self,
+        state: &mut FoldState,
+        slot: usize,
+        calls: &[usize],
+        rows: &Rows,
+    ) -> Vec<bool> {
         let finder = rows.finder();
         let mut there = Vec::with_capacity(calls.len());
         for call in calls {
@@ -340,7 +359,7 @@ impl<D: Disk> Fold<'_, D> {
                 kernel::first_present(column.present.as_ref(), 0..column.len()).is_some()
             }));
         }
-        Ok(there)
+        there
     }
 
     /// Answers a call from what is known of a block inside one window.

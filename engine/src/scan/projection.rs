@@ -105,6 +105,22 @@ impl Projection {
 
     /// Filters rows and gives them the shape asked for. Rows without any field asked for are left out.
     pub fn project(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
+        if !rows.has_mixed_types() {
+            return self.project_one_type(series, rows);
+        }
+        // The filter sees each value in its stored type, and each type has its own conversion.
+        let columns = self.types().into_iter().map(Column::empty).collect();
+        let mut all = OutputRows { times: Vec::new(), columns };
+        for run in rows.runs_of_one_type() {
+            let run = self.project_one_type(series, run);
+            all.times.extend(run.times);
+            all.columns.iter_mut().zip(&run.columns).for_each(|(column, more)| column.append(more));
+        }
+        all
+    }
+
+    /// As [`project`](Self::project), for rows in which every field has a single column.
+    fn project_one_type(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         let mut times = rows.times;
         let mut stored: Vec<Option<Column>> = vec![None; self.wanted.len()];
         for (field, column) in rows.fields.into_iter().zip(rows.columns) {

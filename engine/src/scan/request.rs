@@ -204,7 +204,7 @@ impl TagFilter {
 /// false.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
-    /// A field, in the type it has in the shard at hand.
+    /// A field, in the type that its value has in each row.
     Field(Vec<u8>),
     /// A tag; the empty string when the series lacks it.
     Tag(Vec<u8>),
@@ -303,7 +303,7 @@ pub enum CatalogReply {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MeasurementSchema {
     pub measurement: Vec<u8>,
-    /// Sorted by name. A field may stand more than once when shard groups disagree on its type.
+    /// Sorted by name. A field is listed once for each of its types.
     pub fields: Vec<(Vec<u8>, FieldType)>,
     /// Sorted.
     pub tag_keys: Vec<Vec<u8>>,

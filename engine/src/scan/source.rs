@@ -5,11 +5,12 @@
 //! the greater number wins.
 
 mod cached;
+mod remaining;
 mod series;
 
 use std::cell::OnceCell;
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
@@ -518,50 +519,6 @@ impl<D: Disk> Sources<D> {
         self.list.iter().any(|source| matches!(source, Source::File { file, .. } if file.masks.is_some()))
     }
 
-    /// Whether any row of the series may be left that no delete masks, as far as the bounds of its blocks tell.
-    pub async fn is_alive(&self, series: &FoundSeries) -> Result<bool> {
-        for found in &series.occurrences {
-            let Source::File { file, .. } = &self.list[found.occurrence.source as usize] else {
-                return Ok(true);
-            };
-            if file.masks_of(&series.key).is_empty() {
-                return Ok(true);
-            }
-            let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
-            if listed.blocks.iter().any(|block| is_left(block, &listed.removed)) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// Adds the fields a series has values of in files where something is deleted, as far as the bounds of its blocks
-    /// tell.
-    pub async fn fields_left(
-        &self,
-        series: &FoundSeries,
-        fields: &mut BTreeSet<(Vec<u8>, FieldType)>,
-    ) -> Result<()> {
-        for found in &series.occurrences {
-            let Source::File { file, names, .. } = &self.list[found.occurrence.source as usize] else {
-                continue;
-            };
-            if file.masks.is_none() {
-                continue;
-            }
-            let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
-            for block in listed.blocks.iter().filter(|block| is_left(block, &listed.removed)) {
-                let Body::File { entries, at, .. } = &block.body else { continue };
-                for summary in file.reader.summaries(&entries[*at as usize])? {
-                    if let Some(name) = names.get(&summary.field).filter(|name| !versions::is_version(name)) {
-                        fields.insert((name.clone(), summary.field_type));
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Rows of a series in caches.
     pub fn cached_rows(&self, series: &FoundSeries) -> u64 {
         let rows =
@@ -633,13 +590,6 @@ impl Block {
             Body::File { entries, at, .. } => entries[*at as usize].data_length,
         }
     }
-}
-
-/// Whether nothing deleted covers the block whole.
-fn is_left(block: &Block, removed: &[Mask]) -> bool {
-    let end = block.time_max.saturating_add(1);
-    let covers = |time: TimeRange| time.start <= block.time_min && end <= time.end;
-    !removed.iter().any(|mask| mask.before.is_none() && covers(mask.time))
 }
 
 fn file_span<D: Disk>(reader: &TsmReader<D>) -> TimeRange {

@@ -172,8 +172,8 @@ impl CacheView {
             let shape = self.index.borrow().shapes()[shape as usize].clone();
             let mut width = 0;
             for field in shape.fields.iter().filter(|field| wanted.contains(&field.name)) {
-                if !fields.contains(&field.name) {
-                    fields.insert(field.name.clone());
+                if !fields.contains(field) {
+                    fields.insert(field.clone());
                 }
                 width += 1;
             }

@@ -2,6 +2,7 @@
 
 #![allow(dead_code, reason = "the tests of memory are a program of their own, and use a part")]
 
+pub mod scan;
 pub mod workload;
 
 use std::collections::BTreeMap;
@@ -61,6 +62,18 @@ pub fn value(kind: u8, seed: u8) -> Value {
     }
 }
 
+/// Field numbers from here on are made by [`retyped`].
+const RETYPED: u8 = 100;
+
+/// Returns the number of a field with the name of `field` and the type of `type_of`. Both are less than 5.
+pub fn retyped(field: u8, type_of: u8) -> u8 {
+    RETYPED + 5 * field + type_of
+}
+
+pub fn field_name(kind: u8) -> Vec<u8> {
+    vec![b'f', b'0' + kind.checked_sub(RETYPED).map_or(kind, |retyped| retyped / 5)]
+}
+
 pub fn field_type(kind: u8) -> FieldType {
     value(kind, 0).field_type()
 }
@@ -74,7 +87,7 @@ pub fn batch_of(points: &[&Point], version: Version) -> Batch {
     for point in points {
         let key = SeriesKey(key(point.measurement, point.tag));
         let series = builder.add_series(key.hash(), &key.0);
-        let names: Vec<[u8; 2]> = point.fields.iter().map(|(kind, _)| [b'f', b'0' + kind]).collect();
+        let names: Vec<Vec<u8>> = point.fields.iter().map(|(kind, _)| field_name(*kind)).collect();
         let shape = builder.add_shape(
             format!("m{}", point.measurement).as_bytes(),
             point
@@ -111,7 +124,7 @@ pub fn writes_of(points: &[Point], version: u64) -> Vec<ShardWrite> {
 pub fn write_to(model: &mut Model, points: &[Point]) {
     for point in points {
         let row = model.entry(key(point.measurement, point.tag)).or_default().entry(point.time).or_default();
-        row.extend(point.fields.iter().map(|(kind, seed)| (vec![b'f', b'0' + kind], value(*kind, *seed))));
+        row.extend(point.fields.iter().map(|(kind, seed)| (field_name(*kind), value(*kind, *seed))));
     }
 }
 
@@ -219,7 +232,8 @@ pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
                 for (field, column) in rows.fields.iter().zip(&rows.columns) {
                     if let Some(value) = column.get(at) {
                         let series = model.entry(key.clone()).or_default();
-                        series.entry(time).or_default().insert(field.name.clone(), value);
+                        let other = series.entry(time).or_default().insert(field.name.clone(), value);
+                        assert_eq!(other, None, "{field:?} has a second value at {time}");
                     }
                 }
             }

@@ -1,0 +1,80 @@
+//! Rows in which one field has values of several types.
+//!
+//! Type checks only decide which writes are accepted, so a second type can always get in: through a write that
+//! overlaps `DROP MEASUREMENT`, a network partition or a restore. A column is therefore identified by its name
+//! and its type, and a field has one column per type.
+//!
+//! Invariant: a row has at most one value per field name. A later write of the same field and timestamp replaces
+//! the earlier value, whatever their types. One column of versions per name is thus enough for all its types.
+
+use hashbrown::{HashMap, HashSet};
+use smallvec::{SmallVec, smallvec};
+
+use super::rows::{Field, Rows, WALKED_MAX};
+
+/// Positions of the columns that share a name.
+pub(super) type SameName = SmallVec<[usize; 2]>;
+
+impl Field {
+    /// Returns whether `other` is the same field with another type.
+    pub(crate) fn is_retyped(&self, other: &Self) -> bool {
+        self.field_type != other.field_type && self.name == other.name
+    }
+}
+
+impl Rows {
+    /// Returns whether any field has more than one column.
+    pub(crate) fn has_mixed_types(&self) -> bool {
+        let fields = &self.fields;
+        if fields.windows(2).all(|pair| pair[0].field_type == pair[1].field_type) {
+            return false;
+        }
+        if fields.len() <= WALKED_MAX {
+            return (1..fields.len())
+                .any(|at| fields[..at].iter().any(|field| field.is_retyped(&fields[at])));
+        }
+        let mut names = HashSet::with_capacity(fields.len());
+        !fields.iter().all(|field| names.insert(&field.name))
+    }
+
+    /// Groups the columns by name, in the order in which the names first appear.
+    pub(super) fn columns_by_name(&self) -> Vec<SameName> {
+        if !self.has_mixed_types() {
+            return (0..self.fields.len()).map(|at| smallvec![at]).collect();
+        }
+        let (mut groups, mut group_of) = (Vec::<SameName>::new(), HashMap::new());
+        for (at, field) in self.fields.iter().enumerate() {
+            let group = *group_of.entry(&field.name).or_insert_with(|| {
+                groups.push(SameName::new());
+                groups.len() - 1
+            });
+            groups[group].push(at);
+        }
+        groups
+    }
+
+    /// Returns the one among `columns` that has a value in `row`.
+    pub(super) fn column_with_value(&self, columns: &[usize], row: usize) -> Option<usize> {
+        columns.iter().copied().find(|&at| self.columns[at].is_present(row))
+    }
+
+    /// Splits the rows into consecutive runs in which every field has a single column. Rows without any value
+    /// may be left out.
+    pub(crate) fn runs_of_one_type(&self) -> impl Iterator<Item = Rows> {
+        let mut mixed = self.columns_by_name();
+        mixed.retain(|columns| columns.len() > 1);
+        let mut start = 0;
+        let runs = std::iter::from_fn(move || {
+            let differs = |row: &usize| {
+                let types = |columns| [start, *row].map(|row| self.column_with_value(columns, row));
+                mixed.iter().map(|columns| types(columns)).any(|[first, this]| first != this)
+            };
+            let end = (start + 1..self.len()).find(differs).unwrap_or(self.len());
+            let mut run = (start < end).then(|| self.part(start, end))?;
+            run.drop_absent();
+            start = end;
+            Some(run)
+        });
+        runs.filter(|run| !run.is_empty())
+    }
+}

@@ -1,0 +1,103 @@
+//! Which series and fields still have values in files with tombstones.
+//!
+//! A field's type is freed with its measurement's last series, and a type that is listed without values would
+//! hide those of a weaker type from queries. So a block is read if its bounds leave open whether anything remains.
+
+use std::collections::BTreeSet;
+
+use super::{Block, Body, FoundSeries, Source, Sources};
+use crate::compact::tombstone::Mask;
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::model::{FieldType, Rows, TimeRange, versions};
+
+/// What tombstones leave of a block.
+enum Remaining {
+    Nothing,
+    /// At least its first or its last row. The block was not read.
+    Edge,
+    Rows(Rows),
+}
+
+impl<D: Disk> Sources<D> {
+    /// Returns whether the series has a row that is not deleted.
+    pub async fn is_alive(&self, series: &FoundSeries) -> Result<bool> {
+        for found in &series.occurrences {
+            let Source::File { file, .. } = &self.list[found.occurrence.source as usize] else {
+                return Ok(true);
+            };
+            if file.masks_of(&series.key).is_empty() {
+                return Ok(true);
+            }
+            let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
+            for block in &listed.blocks {
+                if !matches!(self.remaining(block, &listed.removed).await?, Remaining::Nothing) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Adds the fields that a series still has in files with tombstones. A block whose first or last row remains
+    /// counts with all its fields.
+    pub async fn fields_left(
+        &self,
+        series: &FoundSeries,
+        fields: &mut BTreeSet<(Vec<u8>, FieldType)>,
+    ) -> Result<()> {
+        let mut add = |name: &Vec<u8>, field_type| {
+            if !versions::is_version(name) {
+                fields.insert((name.clone(), field_type));
+            }
+        };
+        for found in &series.occurrences {
+            let Source::File { file, names, .. } = &self.list[found.occurrence.source as usize] else {
+                continue;
+            };
+            if file.masks.is_none() {
+                continue;
+            }
+            let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
+            for block in &listed.blocks {
+                let Body::File { entries, at, .. } = &block.body else { continue };
+                match self.remaining(block, &listed.removed).await? {
+                    Remaining::Nothing => {}
+                    Remaining::Edge => {
+                        for summary in file.reader.summaries(&entries[*at as usize])? {
+                            if let Some(name) = names.get(&summary.field) {
+                                add(name, summary.field_type);
+                            }
+                        }
+                    }
+                    Remaining::Rows(rows) => {
+                        for (field, column) in rows.fields.iter().zip(&rows.columns) {
+                            if column.has_values() {
+                                add(&field.name, field.field_type);
+                            }
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn remaining(&self, block: &Block, removed: &[Mask]) -> Result<Remaining> {
+        let edges = [block.time_min, block.time_max];
+        if edges.iter().any(|edge| removed.iter().all(|mask| !mask.time.contains(*edge))) {
+            return Ok(Remaining::Edge);
+        }
+        let covers =
+            |mask: &Mask| mask.before.is_none() && edges.iter().all(|edge| mask.time.contains(*edge));
+        if removed.iter().any(covers) {
+            return Ok(Remaining::Nothing);
+        }
+        let Source::File { fields, .. } = &self.list[block.source as usize] else {
+            return Ok(Remaining::Edge);
+        };
+        let mut rows = self.read(block, &fields.keys().cloned().collect::<Vec<_>>()).await?;
+        removed.iter().for_each(|mask| mask.apply(&mut rows));
+        Ok(if rows.is_empty() { Remaining::Nothing } else { Remaining::Rows(rows) })
+    }
+}

@@ -1,0 +1,46 @@
+//! Reads a store the way a query does.
+
+use tidemark_engine::Result;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::TimeRange;
+use tidemark_engine::scan::Scan;
+use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
+use tidemark_engine::store::Store;
+
+use super::{Model, field_name, field_type, retyped, shards};
+
+/// Returns the first `limit` rows (0: all) of each series of a measurement, with five fields of any type.
+pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, limit: u64) -> Result<Model> {
+    // An integer also shows in its field's float column. That column comes first, so the integer replaces it.
+    let kinds: Vec<u8> =
+        (0..5).flat_map(|field| (0..5).map(move |type_of| retyped(field, type_of))).collect();
+    let column =
+        |kind: &u8| ScanColumn::Field { name: field_name(*kind), as_type: field_type(*kind), cast: false };
+    let request = ScanRequest {
+        shards: shards(),
+        measurement: format!("m{measurement}").into_bytes(),
+        time: TimeRange::ALL,
+        series: None,
+        rows: None,
+        columns: kinds.iter().map(column).collect(),
+        dimensions: vec![b"t".to_vec()],
+        descending,
+        output: ScanOutput::Rows { limit, ahead: false },
+        budget_bytes: 1 << 20,
+        series_max: 0,
+    };
+    let mut scan = Scan::start(store.views(&shards()).await?, request, None).await?;
+    let mut model = Model::new();
+    while let Some(chunk) = scan.next().await? {
+        let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { continue };
+        for (row, time) in times.iter().enumerate() {
+            let series = model.entry(series_keys[series[row] as usize].clone()).or_default();
+            let values = kinds
+                .iter()
+                .zip(&columns)
+                .filter_map(|(kind, column)| column.get(row).map(|value| (field_name(*kind), value)));
+            series.entry(*time).or_default().extend(values);
+        }
+    }
+    Ok(model)
+}
