@@ -77,7 +77,7 @@ fn bench(criterion: &mut Criterion) {
                 || (ActiveIndex::new(), Cache::new()),
                 |(mut index, mut cache)| {
                     for batch in &batches {
-                        black_box(cache.insert(&mut index, batch, &[]));
+                        black_box(cache.insert(&mut index, batch));
                     }
                     (index, cache)
                 },
@@ -87,7 +87,7 @@ fn bench(criterion: &mut Criterion) {
         let mut index = ActiveIndex::new();
         let mut cache = Cache::new();
         for batch in &batches {
-            cache.insert(&mut index, batch, &[]);
+            cache.insert(&mut index, batch);
         }
         eprintln!("{series} series: {:.1} B a row", cache.bytes() as f64 / cache.rows() as f64);
         group.bench_function("transpose", |bencher| {
@@ -102,7 +102,7 @@ fn bench(criterion: &mut Criterion) {
         let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
         for pair in batches.chunks(2) {
             for batch in pair.iter().rev() {
-                cache.insert(&mut index, batch, &[]);
+                cache.insert(&mut index, batch);
             }
         }
         group.bench_function("read_passed", |bencher| bencher.iter(|| read_all(&index, &cache)));
@@ -117,7 +117,7 @@ fn bench(criterion: &mut Criterion) {
         let with_first_rows = || {
             let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
             for batch in &batches[..100] {
-                cache.insert(&mut index, batch, &[]);
+                cache.insert(&mut index, batch);
             }
             (index, cache)
         };
@@ -125,7 +125,7 @@ fn bench(criterion: &mut Criterion) {
             with_first_rows,
             |(mut index, mut cache)| {
                 for batch in &batches[100..] {
-                    black_box(cache.insert(&mut index, batch, &[]));
+                    black_box(cache.insert(&mut index, batch));
                 }
                 (index, cache)
             },

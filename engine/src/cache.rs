@@ -133,25 +133,18 @@ struct Placed<'a> {
 /// Where the rows of a batch belong, in every generation of a shard: looked up once per batch, rows then only follow numbers.
 pub struct Places {
     series: Vec<SeriesPosition>,
-    /// Position and fields of a shape; `None` when it is refused.
-    shapes: Vec<Option<(ShapePosition, u32)>>,
+    /// Position of a shape, and the number of its fields.
+    shapes: Vec<(ShapePosition, u32)>,
     /// Series that the index has.
     series_known: usize,
 }
 
 impl Places {
-    /// Looks up series and shapes, and adds new ones to the index; `refused` by the batch's shape position (empty: none is).
-    pub fn of(index: &mut ActiveIndex, batch: &Batch, refused: &[bool]) -> Self {
+    /// Looks up series and shapes, and adds new ones to the index.
+    pub fn of(index: &mut ActiveIndex, batch: &Batch) -> Self {
         let series = index.positions_of(batch);
-        let shapes = (0..batch.shape_count() as u32)
-            .map(|at| {
-                let is_refused = refused.get(at as usize).copied().unwrap_or(false);
-                (!is_refused).then(|| {
-                    let shape = batch.shape(at);
-                    (index.shape_position(shape), shape.field_count() as u32)
-                })
-            })
-            .collect();
+        let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
+        let shapes = shapes.map(|shape| (index.shape_position(shape), shape.field_count() as u32)).collect();
         Self { series, shapes, series_known: index.len() }
     }
 
@@ -162,7 +155,7 @@ impl Places {
 
     /// What an insert of all rows of the batch does.
     pub fn inserted(&self, batch: &Batch) -> Inserted {
-        let values_of = |shape: u32| u64::from(self.shapes[shape as usize].map_or(0, |(_, values)| values));
+        let values_of = |shape: u32| u64::from(self.shapes[shape as usize].1);
         let rows = batch.row_count() as u64;
         let values = match self.shapes.len() {
             1 => rows * values_of(0),
@@ -177,8 +170,6 @@ impl Places {
 pub struct Inserted {
     pub rows: u64,
     pub values: u64,
-    /// Rows left out because their shape is refused.
-    pub refused: u64,
     /// Rows left out because the generation or its index takes no more.
     pub full: u64,
 }
@@ -187,7 +178,6 @@ impl AddAssign for Inserted {
     fn add_assign(&mut self, other: Self) {
         self.rows += other.rows;
         self.values += other.values;
-        self.refused += other.refused;
         self.full += other.full;
     }
 }
@@ -287,7 +277,7 @@ impl Cache {
     /// Whether an insert of a batch takes all its rows, and no series or shape gets its first row with it.
     pub fn knows(&self, places: &Places) -> bool {
         let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
-        let is_known = |shape: &Option<_>| shape.is_some_and(|(shape, _)| self.rows_of_shape(shape) > 0);
+        let is_known = |&(shape, _): &(ShapePosition, u32)| self.rows_of_shape(shape) > 0;
         places.shapes.iter().all(is_known) && places.series.iter().all(|&position| has_rows(position))
     }
 
@@ -298,9 +288,9 @@ impl Cache {
         self.page_bytes + PAGE_BYTES as u64 + wanted <= CACHE_GENERATION_BYTES_MAX
     }
 
-    /// Adds the rows of a batch whose shapes are not refused; `refused` as in [`Places::of`].
-    pub fn insert(&mut self, index: &mut ActiveIndex, batch: &Batch, refused: &[bool]) -> Inserted {
-        self.insert_some(batch, &Places::of(index, batch, refused), |_| true)
+    /// Adds the rows of a batch, whatever their types.
+    pub fn insert(&mut self, index: &mut ActiveIndex, batch: &Batch) -> Inserted {
+        self.insert_some(batch, &Places::of(index, batch), |_| true)
     }
 
     /// Adds the rows of a batch whose times are `meant`; the others are not counted.
@@ -339,10 +329,7 @@ impl Cache {
                 if !meant(row.timestamp) {
                     continue;
                 }
-                let Some((shape, values)) = shapes[row.shape as usize] else {
-                    inserted.refused += 1;
-                    continue;
-                };
+                let (shape, values) = shapes[row.shape as usize];
                 let position = series[row.series as usize];
                 if position == NO_POSITION {
                     inserted.full += 1;

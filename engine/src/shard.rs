@@ -291,30 +291,18 @@ impl<D: Disk> Shard<D> {
         size
     }
 
-    /// Puts a batch into the hot generation; `refused` as in [`Cache::insert`]. Also whether there may be series, fields or tag
-    /// keys now that were not there before.
-    pub(crate) fn insert(
-        &self,
-        batch: &Batch,
-        refused: &[bool],
-        wal_id: u64,
-        sequence: u64,
-    ) -> (Inserted, bool) {
+    /// Puts a batch into the hot generation. Also returns whether there may be series, fields or tag keys now
+    /// that were not there before.
+    pub(crate) fn insert(&self, batch: &Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
         self.put_held();
-        let places = self.arrive(batch, refused, wal_id, sequence);
+        let places = self.arrive(batch, wal_id, sequence);
         self.put(batch, &places)
     }
 
     /// As [`insert`](Self::insert). Where batches came late just now, some may be held back until more have come, or somebody
     /// looks: see reorder_buffer.rs.
-    pub(crate) fn insert_in_order(
-        &self,
-        batch: Batch,
-        refused: &[bool],
-        wal_id: u64,
-        sequence: u64,
-    ) -> (Inserted, bool) {
-        let places = self.arrive(&batch, refused, wal_id, sequence);
+    pub(crate) fn insert_in_order(&self, batch: Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
+        let places = self.arrive(&batch, wal_id, sequence);
         let placed = Placed { batch, places };
         if self.late.get() == 0 || !self.held.borrow_mut().takes(&placed, &self.cache.borrow()) {
             self.put_held();
@@ -329,12 +317,12 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Notes a batch, and finds where its rows belong.
-    fn arrive(&self, batch: &Batch, refused: &[bool], wal_id: u64, sequence: u64) -> Places {
+    fn arrive(&self, batch: &Batch, wal_id: u64, sequence: u64) -> Places {
         self.note_through(wal_id, sequence);
         let cache = self.cache.borrow();
         let newest = self.held.borrow().time_max().max(cache.hot.borrow().time_range().end.saturating_sub(1));
         self.late.set(self.late.get() << 1 | u16::from(batch.times().1 < newest));
-        Places::of(&mut cache.index.borrow_mut(), batch, refused)
+        Places::of(&mut cache.index.borrow_mut(), batch)
     }
 
     /// Puts what is held back where it belongs.
@@ -415,9 +403,14 @@ impl<D: Disk> Shard<D> {
         writes.batches += 1;
         writes.points += inserted.rows;
         writes.values += inserted.values;
-        writes.points_dropped += inserted.refused;
         writes.points_full += inserted.full;
         self.writes.set(writes);
+    }
+
+    /// Counts rows that were rejected for their types.
+    pub(crate) fn count_rejected(&self, rows: u64) {
+        let writes = self.writes.get();
+        self.writes.set(ShardWrites { points_dropped: writes.points_dropped + rows, ..writes });
     }
 
     /// An entry of a WAL is applied.

@@ -34,7 +34,7 @@ use hashbrown::HashSet;
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes};
+use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes, Verdict};
 use crate::index::registrar::{Damages, Registrar};
 use crate::journal::{Damage, JournalOptions, Progress, ReplayReport};
 use crate::model::{Batch, ShardGroupId, ShardId, TimeRange, Version};
@@ -157,6 +157,14 @@ pub struct WriteOutcome {
     pub dropped: u32,
     /// The first dropped row's position in the batch, and why it was.
     pub first: Option<(u32, DropReason)>,
+}
+
+impl From<Verdict> for WriteOutcome {
+    fn from(verdict: Verdict) -> Self {
+        let first =
+            verdict.conflict.map(|conflict| (verdict.first_row, DropReason::FieldTypeConflict(conflict)));
+        Self { dropped: verdict.rows, first }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,24 +1,36 @@
-//! Random writes, deletes, snapshots, merges and restarts on the simulated disk, against a plain map.
+//! Random writes, type changes, deletes, drops, snapshots, merges and restarts on the simulated disk, against a
+//! plain map.
 //!
 //! After every step the store must hold exactly what the map does, whatever moved from the WAL to caches and files in
 //! the meantime.
 
 use std::collections::BTreeMap;
 
-use futures_lite::future::block_on;
+use futures_lite::future::{block_on, zip};
 use proptest::prelude::*;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::TimeRange;
+use tidemark_engine::model::{FieldType, ShardGroupId, TimeRange};
 use tidemark_engine::scan::request::TagFilter;
 use tidemark_engine::store::{DeleteRequest, Store};
 
+use crate::support::scan::scan;
 use crate::support::{
-    Model, Point, SECOND, key, open, options, read_all, run, settle, shards, tidy, write, write_to,
+    Model, Point, SECOND, field_name, field_type, key, learned, open, options, read_all, retyped, run,
+    settle, shard_of, shards, tidy, write, write_to, writes_of,
 };
 
 #[derive(Debug, Clone)]
 enum Operation {
+    /// The store rejects the points that have a field of another type than the registered one.
     Write(Vec<Point>),
+    /// Another node has checked the types, so the store accepts every point.
+    WriteChecked(Vec<Point>),
+    /// `DROP MEASUREMENT`, overlapped by a write whose types were looked up before it.
+    Drop {
+        measurement: u8,
+        points: Vec<Point>,
+        overlap: Overlap,
+    },
     Delete {
         measurement: Option<u8>,
         tag: Option<u8>,
@@ -32,20 +44,73 @@ enum Operation {
     Restart(bool),
 }
 
+/// When a write that overlaps a drop reaches the store.
+#[derive(Debug, Clone, Copy)]
+enum Overlap {
+    /// It is still being committed when the delete starts.
+    WithDelete,
+    /// The rows are deleted, but the types are still registered.
+    AfterDelete,
+    /// The types are forgotten too.
+    AfterForget,
+}
+
+/// The model of admission: the registered type by shard group, measurement and field name.
+#[derive(Default)]
+struct Types(BTreeMap<(ShardGroupId, u8, Vec<u8>), FieldType>);
+
+impl Types {
+    /// Registers new fields in the order in which the store sees them: shard by shard.
+    fn register(&mut self, points: &[Point]) {
+        let mut points: Vec<&Point> = points.iter().collect();
+        points.sort_by_key(|point| shard_of(point).shard);
+        for point in points {
+            for (kind, _) in &point.fields {
+                let field = (shard_of(point).group, point.measurement, field_name(*kind));
+                self.0.entry(field).or_insert(field_type(*kind));
+            }
+        }
+    }
+
+    fn admitted(&self, points: &[Point]) -> Vec<Point> {
+        let fits = |point: &Point, kind: u8| {
+            let registered = self.0.get(&(shard_of(point).group, point.measurement, field_name(kind)));
+            registered.is_none_or(|registered| *registered == field_type(kind))
+        };
+        let admitted = points.iter().filter(|point| point.fields.iter().all(|(kind, _)| fits(point, *kind)));
+        admitted.cloned().collect()
+    }
+
+    fn forget(&mut self, measurement: u8) {
+        self.0.retain(|field, _| field.1 != measurement);
+    }
+}
+
 fn point() -> impl Strategy<Value = Point> {
-    let fields = prop::collection::btree_map(0u8..5, any::<u8>(), 1..4);
-    let time = prop_oneof![4 => 0i64..60, 2 => 1000i64..1060, 1 => -5i64..2000];
+    // A field mostly has the type of its number, and sometimes any type.
+    let value = (prop::option::weighted(0.15, 0u8..5), any::<u8>());
+    let fields = prop::collection::btree_map(0u8..5, value, 1..4);
+    let time = prop_oneof![2 => 0i64..4, 4 => 0i64..60, 2 => 1000i64..1060, 1 => -5i64..2000];
     (0u8..2, 0u8..4, time, fields).prop_map(|(measurement, tag, time, fields)| Point {
         measurement,
         tag,
         time,
-        fields: fields.into_iter().collect(),
+        fields: fields
+            .into_iter()
+            .map(|(field, (other, seed))| (retyped(field, other.unwrap_or(field)), seed))
+            .collect(),
     })
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
+    let points = || prop::collection::vec(point(), 1..30);
+    let overlap =
+        prop_oneof![Just(Overlap::WithDelete), Just(Overlap::AfterDelete), Just(Overlap::AfterForget)];
     prop_oneof![
-        6 => prop::collection::vec(point(), 1..30).prop_map(Operation::Write),
+        4 => points().prop_map(Operation::Write),
+        3 => points().prop_map(Operation::WriteChecked),
+        1 => (0u8..2, points(), overlap)
+            .prop_map(|(measurement, points, overlap)| Operation::Drop { measurement, points, overlap }),
         2 => (prop::option::of(0u8..2), prop::option::of(0u8..4), -5i64..1100, 1i64..500).prop_map(
             |(measurement, tag, start, length)| Operation::Delete { measurement, tag, start, end: start + length }
         ),
@@ -77,12 +142,12 @@ enum End {
 
 fn check(operations: &[Operation], seed: u64) {
     let mut disk = SimDisk::new(seed);
-    let mut model = Model::new();
+    let (mut model, mut types) = (Model::new(), Types::default());
     let mut now = SECOND;
     let mut rest = operations;
     loop {
         let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-        let end = run(&store, session(&store, &mut rest, &mut model, &mut now));
+        let end = run(&store, session(&store, &mut rest, &mut model, &mut types, &mut now));
         drop(store);
         match end {
             End::Done => return,
@@ -92,17 +157,96 @@ fn check(operations: &[Operation], seed: u64) {
     }
 }
 
+/// Compares the files and caches, and what a scan returns, with the model.
+async fn compare(store: &Store<SimDisk>, model: &Model, when: &str) {
+    let expected = tidy(model.clone());
+    assert_eq!(tidy(read_all(store).await.expect("reads")), expected, "stored {when}");
+    let mut scanned = scan(store, 0, false, 0).await.expect("scans");
+    scanned.extend(scan(store, 1, true, 0).await.expect("scans"));
+    assert_eq!(scanned, expected, "scanned {when}");
+}
+
+/// Drops a measurement in the server's two steps, rows and then types, with a write at the given moment.
+async fn drop_during_write(
+    store: &Store<SimDisk>,
+    measurement: u8,
+    points: &[Point],
+    overlap: Overlap,
+    now: u64,
+) {
+    let (name, writes) = (format!("m{measurement}").into_bytes(), writes_of(points, now));
+    learned(store, &writes).await.expect("registered");
+    let write = async { drop(store.write(writes, now).await.expect("written")) };
+    let delete = async {
+        let (measurement, time) = (Some(name.clone()), TimeRange::ALL);
+        let request = DeleteRequest { shards: shards(), measurement, series: None, time, version: None };
+        store.delete(request, now).await.expect("deleted");
+    };
+    let forget = async {
+        for group in [1, 2] {
+            store.forget_measurement(ShardGroupId(group), &name).await.expect("forgotten");
+        }
+    };
+    match overlap {
+        Overlap::WithDelete => {
+            zip(write, delete).await;
+            forget.await;
+        }
+        Overlap::AfterDelete => {
+            delete.await;
+            zip(write, forget).await;
+        }
+        Overlap::AfterForget => {
+            delete.await;
+            forget.await;
+            write.await;
+        }
+    }
+}
+
 /// Does what is asked until the store ends.
-async fn session(store: &Store<SimDisk>, rest: &mut &[Operation], model: &mut Model, now: &mut u64) -> End {
-    let held = read_all(store).await.expect("reads");
-    assert_eq!(tidy(held), tidy(model.clone()), "at start");
+async fn session(
+    store: &Store<SimDisk>,
+    rest: &mut &[Operation],
+    model: &mut Model,
+    types: &mut Types,
+    now: &mut u64,
+) -> End {
+    compare(store, model, "at start").await;
     while let Some((operation, later)) = rest.split_first() {
         *rest = later;
         *now += 1;
         match operation {
             Operation::Write(points) => {
-                write(store, points, *now, *now).await.expect("written");
+                let outcomes = write(store, points, *now, *now).await.expect("written");
+                types.register(points);
+                let admitted = types.admitted(points);
+                let rejected: usize = outcomes.iter().map(|outcome| outcome.dropped as usize).sum();
+                assert_eq!(rejected, points.len() - admitted.len());
+                write_to(model, &admitted);
+            }
+            Operation::WriteChecked(points) => {
+                let mut writes = writes_of(points, *now);
+                writes.iter_mut().for_each(|write| write.batch.set_checked());
+                learned(store, &writes).await.expect("registered");
+                store.write(writes, *now).await.expect("written");
+                types.register(points);
                 write_to(model, points);
+            }
+            Operation::Drop { measurement, points, overlap } => {
+                drop_during_write(store, *measurement, points, *overlap, *now).await;
+                types.register(points);
+                let admitted_before = types.admitted(points);
+                types.forget(*measurement);
+                delete_from(model, Some(*measurement), None, TimeRange::ALL);
+                match overlap {
+                    Overlap::WithDelete => {
+                        write_to(model, &admitted_before);
+                        delete_from(model, Some(*measurement), None, TimeRange::ALL);
+                    }
+                    Overlap::AfterDelete => write_to(model, &admitted_before),
+                    Overlap::AfterForget => write_to(model, &types.admitted(points)),
+                }
             }
             Operation::Delete { measurement, tag, start, end } => {
                 let time = TimeRange::new(*start, *end);
@@ -129,8 +273,7 @@ async fn session(store: &Store<SimDisk>, rest: &mut &[Operation], model: &mut Mo
                 return End::Restart;
             }
         }
-        let held = read_all(store).await.expect("reads");
-        assert_eq!(tidy(held), tidy(model.clone()), "after {operation:?}, {} left", rest.len());
+        compare(store, model, &format!("after {operation:?}, {} left", rest.len())).await;
     }
     End::Done
 }
@@ -141,6 +284,42 @@ proptest! {
     fn the_store_holds_what_a_map_does(operations in prop::collection::vec(operation(), 1..40), seed: u64) {
         check(&operations, seed);
     }
+}
+
+/// A replay must neither drop an accepted row nor restore a rejected one, whatever the types are by then.
+#[test]
+fn a_replay_does_not_check_types_again() {
+    let point =
+        |tag, time, type_of| Point { measurement: 0, tag, time, fields: vec![(retyped(0, type_of), 7)] };
+    let operations = [
+        Operation::Drop { measurement: 0, points: vec![point(0, 1, 1)], overlap: Overlap::AfterDelete },
+        Operation::Write(vec![point(1, 2, 0), point(1, 3, 1)]),
+        Operation::Crash,
+    ];
+    check(&operations, 1);
+}
+
+/// Long series take other paths through the cache and the merge than short ones: pieces, late runs, scattered
+/// rows and copied blocks.
+#[test]
+fn long_series_keep_the_last_value_of_any_type() {
+    let write = |times: &mut dyn Iterator<Item = i64>, run: usize| {
+        let point = |(at, time): (usize, i64)| {
+            let fields = vec![(retyped(0, (at / run % 5) as u8), at as u8), (1, at as u8)];
+            Point { measurement: 0, tag: 0, time: 1_000 + time, fields }
+        };
+        Operation::WriteChecked(times.enumerate().map(point).collect())
+    };
+    let operations = [
+        write(&mut (0..3_000), 700),
+        Operation::Wait(6),
+        write(&mut (0..3_000).map(|at| at * 7_919 % 1_009), 1),
+        Operation::Wait(6),
+        write(&mut (0..3_000).map(|at| 2_000 + at / 2), 3),
+        Operation::Crash,
+        Operation::Wait(20_000),
+    ];
+    check(&operations, 2);
 }
 
 /// Files of every level, full compactions with tombstones, and blocks copied whole.

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::ShardGroupId;
-use tidemark_engine::store::{DropReason, WriteOutcome};
+use tidemark_engine::store::WriteOutcome;
 
 use super::{Routed, WriteError};
 
@@ -35,11 +35,5 @@ pub async fn check(
         let decided = registrar.decide(routed, asked.to_vec()).await?;
         types.borrow_mut().learn(group, &decided);
     }
-    let verdict = types.borrow().check(group, &routed.write.batch);
-    if verdict.rows > 0 {
-        routed.write.batch = routed.write.batch.without(&verdict.refused);
-    }
-    routed.write.batch.set_checked();
-    let first = verdict.conflict.map(|conflict| (verdict.first_row, DropReason::FieldTypeConflict(conflict)));
-    Ok(WriteOutcome { dropped: verdict.rows, first })
+    Ok(types.borrow().admit(group, &mut routed.write.batch).into())
 }

@@ -322,7 +322,7 @@ mod tests {
             put_value(&mut values, &Value::Integer(time));
             builder.add_row(series, shape, time, &values);
         }
-        cache.insert(&mut index, &builder.finish(1, 1), &[]);
+        cache.insert(&mut index, &builder.finish(1, 1));
         (cache, index)
     }
 
@@ -357,7 +357,7 @@ mod tests {
             let time = if number < 40 { number } else { 99 };
             builder.add_row(series, shapes[number as usize % 2], time, &values);
         }
-        cache.insert(&mut index, &builder.finish(1, 1), &[]);
+        cache.insert(&mut index, &builder.finish(1, 1));
         let fields = [b"f".to_vec(), b"g".to_vec()];
         for rows in [1, usize::MAX] {
             let newest = newest(&[&cache], &index, 0, TimeRange::ALL, &fields, rows).expect("found").rows;
@@ -406,7 +406,7 @@ mod tests {
                     put_value(&mut values, &Value::Integer(*time));
                     builder.add_row(series, shape, *time, &values);
                 }
-                cache.insert(&mut index, &builder.finish(1, 1), &[]);
+                cache.insert(&mut index, &builder.finish(1, 1));
                 cache
             });
             let caches: Vec<&Cache> = caches.iter().collect();

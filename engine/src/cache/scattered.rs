@@ -102,7 +102,7 @@ mod tests {
                     builder.add_row(series, shape, time, &values);
                 }
             }
-            cache.insert(&mut index, &builder.finish(1, 1), &[]);
+            cache.insert(&mut index, &builder.finish(1, 1));
         }
         (index, cache)
     }

@@ -105,7 +105,7 @@ proptest! {
         for step in &steps {
             match step {
                 Ok(points) => {
-                    let inserted = cache.insert(&mut index, &batch(points), &[]);
+                    let inserted = cache.insert(&mut index, &batch(points));
                     prop_assert_eq!(inserted.rows, points.len() as u64);
                     for (series, time, fields) in points {
                         let row = model.entry(*series).or_default().entry(*time).or_default();
@@ -153,7 +153,7 @@ proptest! {
         let times = runs.iter().flat_map(|(start, length)| *start..start + length);
         let points: Vec<Point> = times.map(|time| (0, time, vec![(1, time)])).collect();
         let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
-        cache.insert(&mut index, &batch(&points), &[]);
+        cache.insert(&mut index, &batch(&points));
         let list = cache.lists[0];
         let mut address = list.tail;
         while let Some((mut walk, head)) = cache.long_chunk(list, address) {
@@ -163,16 +163,6 @@ proptest! {
             address = head.before;
         }
     }
-}
-
-#[test]
-fn a_refused_shape_leaves_its_rows_out() {
-    let mut index = ActiveIndex::new();
-    let mut cache = Cache::new();
-    let points = [(0, 1, vec![(1, 5)]), (0, 2, vec![(0, 5)])];
-    let inserted = cache.insert(&mut index, &batch(&points), &[true, false]);
-    assert_eq!(inserted, Inserted { rows: 1, values: 1, refused: 1, full: 0 });
-    assert_eq!(cache.time_range(), TimeRange::new(2, 3));
 }
 
 #[test]
@@ -187,7 +177,7 @@ fn rows_out_of_order_are_read_with_versions_only_where_one_overwrites_another() 
             for (points, clock) in [(newer, 9), (vec![(0, time, vec![(1, 5)])], 5)] {
                 let mut batch = batch(&points);
                 batch.set_version((clock, 1));
-                cache.insert(&mut index, &batch, &[]);
+                cache.insert(&mut index, &batch);
             }
             let mut reused = ReusedRows::default();
             let mut walk = cache.begin_reading(&index, 0, Part::ALL, &mut reused).expect("rows");
@@ -213,7 +203,7 @@ fn only_wanted_fields_and_times_are_read() {
     let mut index = ActiveIndex::new();
     let mut cache = Cache::new();
     let points: Vec<Point> = (0..500).map(|n| (0, n, vec![(0, n), (1, n), (2, n)])).collect();
-    cache.insert(&mut index, &batch(&points), &[]);
+    cache.insert(&mut index, &batch(&points));
     let rows = cache.read(&index, 0, Part::of(TimeRange::new(10, 13), Some(&[b"b".to_vec()]))).expect("rows");
     assert_eq!(rows.times, [10, 11, 12]);
     assert_eq!(rows.columns, [Column { data: ColumnData::Integer(vec![10, 11, 12]), present: None }]);
@@ -229,7 +219,7 @@ fn a_row_of_a_series_of_one_row_takes_little() {
         let series = builder.add_series(crate::model::series_key::hash(key.as_bytes()), key.as_bytes());
         let shape = builder.add_shape(b"m", [(FieldType::Float, b"v".as_slice())].into_iter());
         builder.add_row(series, shape, 1_700_000_000_000_000_000 + i64::from(n), &1.5f64.to_le_bytes());
-        cache.insert(&mut index, &builder.finish(1, 1), &[]);
+        cache.insert(&mut index, &builder.finish(1, 1));
     }
     let per_series = cache.bytes() as f64 / 1e5;
     assert!(per_series < 100.0, "{per_series} B per series");

@@ -3,6 +3,8 @@
 //! [`FieldTypes`] is a core's copy. It only ever learns what the group's registrar answered, so a type in it is final
 //! while the group lives (or until its measurement is dropped). [`Registrar`](super::registrar::Registrar) is the side
 //! that decides: first arrival wins.
+//!
+//! These types only decide which writes are accepted. Stored values keep their own (`model/mixed_types.rs`).
 
 use hashbrown::{HashMap, HashSet};
 
@@ -186,6 +188,16 @@ impl FieldTypes {
                 verdict.rows += 1;
             }
         }
+        verdict
+    }
+
+    /// Removes the rows with a type conflict from a batch, and marks it as checked.
+    pub fn admit(&self, group: ShardGroupId, batch: &mut Batch) -> Verdict {
+        let verdict = self.check(group, batch);
+        if verdict.rows > 0 {
+            *batch = batch.without(&verdict.refused);
+        }
+        batch.set_checked();
         verdict
     }
 

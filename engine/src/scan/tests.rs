@@ -80,7 +80,7 @@ fn insert(shard: &Shard<SimDisk>, writes: &[Write]) {
         fields.iter().for_each(|(_, value)| put_value(&mut values, value));
         builder.add_row(series, shape, write.time, &values);
     }
-    shard.insert(&builder.finish(1, 1), &[], 0, 1);
+    shard.insert(&builder.finish(1, 1), 0, 1);
 }
 
 fn write_strategy() -> impl Strategy<Value = Write> {
@@ -502,7 +502,7 @@ async fn shard_of_many(series: u32, rows: i64) -> Vec<ShardSources<SimDisk>> {
             put_value(&mut value, &Value::Integer(i64::from(host)));
             builder.add_row(at, shape, time, &value);
         }
-        shard.insert(&builder.finish(1, 1), &[], 0, 1);
+        shard.insert(&builder.finish(1, 1), 0, 1);
     }
     let cache = shard.view(&disk, &BlockCache::new(1 << 20)).await.expect("a view").cache;
     vec![ShardSources { files: Vec::new(), cache }]

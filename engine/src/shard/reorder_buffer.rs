@@ -4,7 +4,7 @@
 //! Rows that enter a cache in order of time cost less there, when they are read and when files are merged: with two cores of
 //! which each reads half of the requests, one part in six came late, and all of it cost a twentieth of the CPU. Nobody sees
 //! that batches are held, since whoever looks at the cache has them put there first. So only those are held that bring nothing
-//! but rows, and all of them: no new series or shape, none that is refused, none without room.
+//! but rows, and all of them: no new series or shape, none without room.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -154,7 +154,7 @@ mod tests {
         let shard = shard();
         let write = |nth: i64| {
             let rows = (nth * ROWS..(nth + 1) * ROWS).map(|time| (0, time, time));
-            shard.insert_in_order(batch(rows), &[], 0, 1).0.rows as i64
+            shard.insert_in_order(batch(rows), 0, 1).0.rows as i64
         };
         // That it happens is not known before.
         assert_eq!(write(1) + write(0), 2 * ROWS);
@@ -169,7 +169,7 @@ mod tests {
     fn what_is_held_back_is_counted_as_memory_and_seen_by_whoever_looks() {
         let shard = shard();
         for time in [20, 10, 30, 50] {
-            shard.insert_in_order(batch([(0, time, 1), (0, time + 1, 2)]), &[], 0, 1);
+            shard.insert_in_order(batch([(0, time, 1), (0, time + 1, 2)]), 0, 1);
         }
         let before = shard.cache.borrow().size();
         assert_eq!((before.rows, shard.cache_size().rows), (2, 2));
@@ -182,7 +182,7 @@ mod tests {
     fn batches_of_one_moment_are_neither_late_nor_held_back() {
         let shard = shard();
         let write = |rows: &[(u8, i64, i64)]| {
-            shard.insert_in_order(batch(rows.iter().copied()), &[], 0, 1);
+            shard.insert_in_order(batch(rows.iter().copied()), 0, 1);
             shard.cache.borrow().size().rows
         };
         assert_eq!((write(&[(0, 5, 1)]), write(&[(1, 5, 1)]), shard.late.get()), (1, 2, 0));
@@ -218,8 +218,8 @@ mod tests {
                 match step {
                     Step::Write(rows) => {
                         let rows = batch(rows);
-                        let expected = plain.insert(&rows, &[], 0, 1);
-                        prop_assert_eq!(ordered.insert_in_order(rows, &[], 0, 1), expected);
+                        let expected = plain.insert(&rows, 0, 1);
+                        prop_assert_eq!(ordered.insert_in_order(rows, 0, 1), expected);
                     }
                     Step::Look => drop(ordered.cache()),
                     Step::Seal => [&plain, &ordered].into_iter().for_each(|shard| shard.seal(None)),

@@ -21,7 +21,7 @@ fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = 
         fields.iter().for_each(|_| put_value(&mut values, &Value::Integer(sign * time)));
         builder.add_row(series, shape, time, &values);
     }
-    cache.borrow_mut().insert(&mut view.index.borrow_mut(), &builder.finish(1, 1), &[]);
+    cache.borrow_mut().insert(&mut view.index.borrow_mut(), &builder.finish(1, 1));
 }
 
 /// Two generations of rows that came in no order, some of them of the same times.
@@ -75,30 +75,29 @@ fn few_rows_out_of_order_are_read_at_once() {
 #[test]
 fn series_and_fields_are_new_until_they_were_met_and_again_after_a_delete() {
     let shard: Shard<SimDisk> = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
-    let is_new = |tag: &[u8], field: &[u8], refused: &[bool]| {
+    let is_new = |tag: &[u8], field: &[u8]| {
         let (key, mut builder) = (SeriesKey::build(b"m", &[(b"t", tag)]), BatchBuilder::new());
         let series = builder.add_series(key.hash(), &key.0);
         let shape = builder.add_shape(b"m", [(FieldType::Integer, field)].into_iter());
         let mut values = Vec::new();
         put_value(&mut values, &Value::Integer(1));
         builder.add_row(series, shape, 1, &values);
-        shard.insert(&builder.finish(1, 1), refused, 0, 1).1
+        shard.insert(&builder.finish(1, 1), 0, 1).1
     };
-    assert!(!is_new(b"a", b"f", &[true]), "no row of it was taken");
-    assert!(is_new(b"a", b"f", &[]));
-    assert!(is_new(b"b", b"f", &[]), "a series");
-    assert!(is_new(b"b", b"g", &[]), "a field");
-    assert!(!is_new(b"a", b"g", &[]), "both are known");
+    assert!(is_new(b"a", b"f"));
+    assert!(is_new(b"b", b"f"), "a series");
+    assert!(is_new(b"b", b"g"), "a field");
+    assert!(!is_new(b"a", b"g"), "both are known");
 
     shard.seal(None);
-    assert!(!is_new(b"a", b"f", &[]), "the next generation meets what the one before had");
+    assert!(!is_new(b"a", b"f"), "the next generation meets what the one before had");
 
     let (cache, all) = (shard.cache(), TimeRange::ALL);
     cache.delete(0, all, None);
     shard.forget_met();
-    assert!(is_new(b"a", b"f", &[]), "it comes back");
-    assert!(!is_new(b"a", b"f", &[]));
-    assert!(is_new(b"b", b"f", &[]), "any other may have gone as well");
+    assert!(is_new(b"a", b"f"), "it comes back");
+    assert!(!is_new(b"a", b"f"));
+    assert!(is_new(b"b", b"f"), "any other may have gone as well");
 
     // What a delete leaves is written anew; that is no entrance, as positions may change before the next insert.
     let row_at = |time| {
@@ -110,8 +109,8 @@ fn series_and_fields_are_new_until_they_were_met_and_again_after_a_delete() {
         builder.add_row(series, shape, time, &values);
         builder.finish(1, 1)
     };
-    shard.insert(&row_at(1), &[], 0, 2);
-    shard.insert(&row_at(2), &[], 0, 3);
+    shard.insert(&row_at(1), 0, 2);
+    shard.insert(&row_at(2), 0, 3);
     cache.delete(2, TimeRange::new(0, 2), None);
     let entered = cache.hot.borrow_mut().take_entered();
     assert_eq!((cache.row_count(2), entered.series.len()), (1, 0));

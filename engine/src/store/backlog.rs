@@ -38,8 +38,6 @@ pub(super) struct Found {
 /// A write that waits for its place.
 struct Waiting {
     write: ShardWrite,
-    /// By shape: refused for its types.
-    refused: Vec<bool>,
     sequence: u64,
 }
 
@@ -114,12 +112,12 @@ impl<D: Disk> Store<D> {
         backlog.is_open && backlog.failed.is_none() && backlog.waiting_bytes <= bytes_max
     }
 
-    pub(super) fn put_off_write(&self, write: ShardWrite, refused: Vec<bool>, sequence: u64) {
+    pub(super) fn put_off_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
         self.0.pools.write.charge(bytes);
         let mut backlog = self.0.backlog.borrow_mut();
         backlog.waiting_bytes += bytes;
-        backlog.waiting.push_back(Waiting { write, refused, sequence });
+        backlog.waiting.push_back(Waiting { write, sequence });
     }
 
     /// Places all that waits; returns at once when there is nothing, or somebody is at it. Not to be dropped before its end.
@@ -132,8 +130,8 @@ impl<D: Disk> Store<D> {
             self.refuse(&error);
             inner.backlog.borrow_mut().failed = Some(error);
         }
-        while let Some(Waiting { write, refused, sequence }) = self.next_waiting() {
-            self.place_write(write, &refused, sequence);
+        while let Some(Waiting { write, sequence }) = self.next_waiting() {
+            self.place_write(write, sequence);
             yield_now().await;
         }
         let mut backlog = inner.backlog.borrow_mut();
@@ -199,7 +197,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Puts a durable write into its shard's cache, unless the shard was dropped.
-    pub(super) fn place_write(&self, write: ShardWrite, refused: &[bool], sequence: u64) -> Inserted {
+    pub(super) fn place_write(&self, write: ShardWrite, sequence: u64) -> Inserted {
         let inner = &*self.0;
         if inner.dropped.borrow().contains(&write.shard) {
             self.forget_in_wal(write.shard);
@@ -207,7 +205,7 @@ impl<D: Disk> Store<D> {
         }
         let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
         let batch = shard.without_deleted(write.batch);
-        let (inserted, is_new) = shard.insert_in_order(batch, refused, inner.options.wal_id, sequence);
+        let (inserted, is_new) = shard.insert_in_order(batch, inner.options.wal_id, sequence);
         if is_new {
             self.note_schema_change();
         }
@@ -218,7 +216,6 @@ impl<D: Disk> Store<D> {
         stats.batches_written += 1;
         stats.points_written += inserted.rows;
         stats.values_written += inserted.values;
-        stats.points_dropped += inserted.refused;
         stats.points_full += inserted.full;
         inserted
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
 
-use super::{DropReason, ShardWrite, Store, WriteOutcome};
+use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -52,7 +52,7 @@ pub(super) struct Pending {
 }
 
 enum Work {
-    Write { writes: Vec<ShardWrite>, refused: Vec<Vec<bool>> },
+    Write { writes: Vec<ShardWrite> },
     Delete { shards: Vec<ShardRef>, body: Vec<u8>, tombstone: Tombstone },
 }
 
@@ -76,10 +76,10 @@ impl Answer {
 }
 
 impl Work {
-    /// What the WAL keeps of it. Rows refused for their types go along: a replay refuses them again.
+    /// What the WAL keeps of it.
     fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
         match self {
-            Self::Write { writes, .. } => entries.extend(writes.iter().map(|write| Entry::Write {
+            Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {
                 shard: write.shard,
                 group: write.group,
                 batch: write.batch.as_bytes(),
@@ -96,7 +96,7 @@ impl Work {
 /// The least version in a group.
 fn version_min(group: &[Pending]) -> Option<Version> {
     let of_work = |work: &Work| match work {
-        Work::Write { writes, .. } => writes.iter().map(|write| write.batch.version()).min(),
+        Work::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
         Work::Delete { tombstone, .. } => tombstone.predicate.before,
     };
     group.iter().filter_map(|pending| of_work(&pending.work)).min()
@@ -106,7 +106,7 @@ impl<D: Disk> Store<D> {
     /// Writes batches; durable when it answers, one outcome per write. Writes enter in the order of the calls' first
     /// polls. `Error::Full`: a pool, the WAL or a cache has no room, the caller may try again after
     /// [`Store::write_room`]; of a full cache alone some rows may be there already. `Error::ReadOnly`, `Error::DiskFull`: nothing was acknowledged.
-    pub async fn write(&self, writes: Vec<ShardWrite>, now_ns: u64) -> Result<Vec<WriteOutcome>> {
+    pub async fn write(&self, mut writes: Vec<ShardWrite>, now_ns: u64) -> Result<Vec<WriteOutcome>> {
         let inner = &*self.0;
         if inner.is_closing.get() {
             return Err(Error::Closed);
@@ -127,23 +127,23 @@ impl<D: Disk> Store<D> {
             inner.stats.borrow_mut().writes_refused += 1;
             inner.background.raise();
         })?;
-        let mut outcomes = Vec::with_capacity(writes.len());
-        let mut refused = Vec::with_capacity(writes.len());
-        {
-            let fields = inner.fields.borrow();
-            for write in &writes {
-                let verdict = fields.check(write.group, &write.batch);
-                outcomes.push(WriteOutcome {
-                    dropped: verdict.rows,
-                    first: verdict
-                        .conflict
-                        .map(|conflict| (verdict.first_row, DropReason::FieldTypeConflict(conflict))),
-                });
-                refused.push(verdict.refused);
+        let outcomes = writes.iter_mut().map(|write| self.admit(write)).collect();
+        writes.retain(|write| write.batch.row_count() > 0);
+        self.enqueue(Work::Write { writes }, bytes, Some(room)).await?;
+        Ok(outcomes)
+    }
+
+    /// Removes the rows with a type conflict before the batch is logged. This is the only type check: the
+    /// registered types may change before a replay, and must not decide again which rows were acknowledged.
+    fn admit(&self, write: &mut ShardWrite) -> WriteOutcome {
+        let verdict = self.0.fields.borrow().admit(write.group, &mut write.batch);
+        if verdict.rows > 0 {
+            self.0.stats.borrow_mut().points_dropped += u64::from(verdict.rows);
+            if let Some(shard) = self.0.shards.borrow().get(&write.shard) {
+                shard.count_rejected(u64::from(verdict.rows));
             }
         }
-        self.enqueue(Work::Write { writes, refused }, bytes, Some(room)).await?;
-        Ok(outcomes)
+        verdict.into()
     }
 
     /// Writes what has not been here before.
@@ -286,19 +286,19 @@ impl<D: Disk> Store<D> {
         let wal_id = inner.options.wal_id;
         let (mut full, mut is_first_of_shard, mut failed) = (0, false, None);
         match pending.work {
-            Work::Write { writes, refused } => {
+            Work::Write { writes } => {
                 let waits = self.puts_off_writes();
                 // It fails where what the start found cannot be placed.
                 let placed = if waits { Ok(()) } else { self.placed().await };
                 failed = placed.err();
-                for (write, refused) in writes.into_iter().zip(refused) {
+                for write in writes {
                     if waits {
-                        self.put_off_write(write, refused, sequence);
+                        self.put_off_write(write, sequence);
                         continue;
                     }
                     let shard = inner.shards.borrow().get(&write.shard).cloned();
                     is_first_of_shard |= shard.is_none_or(|shard| !shard.needs_snapshot());
-                    full += self.place_write(write, &refused, sequence).full;
+                    full += self.place_write(write, sequence).full;
                 }
             }
             Work::Delete { shards, tombstone, .. } => {

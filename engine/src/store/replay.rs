@@ -193,17 +193,19 @@ impl<D: Disk> Store<D> {
         };
         match kind {
             EntryKind::Write => {
-                let batch = Batch::from_bytes(body).map_err(|error| malformed(error.0))?;
+                let mut batch = Batch::from_bytes(body).map_err(|error| malformed(error.0))?;
                 self.learn_types(shard.group).await?;
                 if inner.dropped.borrow().contains(&shard.shard) {
                     return Ok(batch.into_bytes());
                 }
                 let shard = self.shard(shard);
-                let verdict = inner.fields.borrow().check(shard.group, &batch);
+                // A batch is checked before it is logged, and then passes whole. Only the WAL of an earlier
+                // release has unchecked ones, with the rows that were rejected still in them.
+                inner.fields.borrow().admit(shard.group, &mut batch);
                 // `make_room` keeps the caches far below what a generation takes: rows it does not take now, it never
                 // took, and they were not acknowledged.
                 let batch = shard.without_deleted(batch);
-                shard.insert(&batch, &verdict.refused, wal_id, sequence);
+                shard.insert(&batch, wal_id, sequence);
                 self.charge(&shard);
                 body = batch.into_bytes();
             }
