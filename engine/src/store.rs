@@ -410,8 +410,8 @@ impl<D: Disk> Store<D> {
         self.0.fields.borrow_mut().learn(group, definitions);
     }
 
-    /// On every core after DROP MEASUREMENT; on the registrar core durable when it answers. Rows are deleted by
-    /// [`Store::delete`] first.
+    /// Frees a measurement's field types in a group, durably on the registrar core. Call it on every core, after
+    /// [`Store::delete`] has removed the measurement's last series.
     pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         if (self.0.options.is_registrar)(group) {
             return self.watch(self.0.registrar.forget(group, measurement).await);

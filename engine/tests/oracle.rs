@@ -241,8 +241,17 @@ async fn session(
                 delete_from(model, Some(*measurement), None, TimeRange::ALL);
                 match overlap {
                     Overlap::WithDelete => {
-                        write_to(model, &admitted_before);
-                        delete_from(model, Some(*measurement), None, TimeRange::ALL);
+                        // Each shard may order the write before or after the delete, but only as a whole.
+                        let held = read_all(store).await.expect("reads");
+                        let is_dropped = |point: &Point| point.measurement == *measurement;
+                        let is_held = |point: &&Point| {
+                            let series = held.get(&key(point.measurement, point.tag));
+                            is_dropped(point) && series.is_some_and(|series| series.contains_key(&point.time))
+                        };
+                        let after: Vec<_> = admitted_before.iter().filter(is_held).map(shard_of).collect();
+                        let mut left = admitted_before;
+                        left.retain(|point| !is_dropped(point) || after.contains(&shard_of(point)));
+                        write_to(model, &left);
                     }
                     Overlap::AfterDelete => write_to(model, &admitted_before),
                     Overlap::AfterForget => write_to(model, &types.admitted(points)),

@@ -12,6 +12,7 @@ use tidemark_engine::together::together;
 
 use super::{Call, NodeState, Nodes};
 use crate::cores::Cores;
+use crate::meta::Data;
 
 /// How long another node may take to say what it knows.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -35,6 +36,9 @@ pub async fn decide(
         if present.live_group(group).is_none_or(|info| info.registrar != NodeId(cores.node())) {
             return Err("another node does by now".to_owned());
         }
+        if is_being_freed(&present, group, &asked) {
+            return Err("a delete of the measurement is in progress".to_owned());
+        }
         let others = data.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.this());
         let others = others.filter(|node| nodes.state(*node) != NodeState::Silent);
         let known = others.map(|node| known_to(nodes, node, group, &asked)).collect();
@@ -48,6 +52,20 @@ pub async fn decide(
         }
     }
     cores.register_fields(group, asked).await.map_err(|error| error.to_string())
+}
+
+/// Returns whether a running delete frees the types of one of these measurements. Until it ends, some nodes have
+/// forgotten the old types and others have not, so a decision could bring them back.
+fn is_being_freed(data: &Data, group: ShardGroupId, asked: &Fields) -> bool {
+    let running = data.pending_deletes.iter().filter(|delete| !delete.is_answered);
+    running.map(|delete| &delete.target).any(|target| {
+        target.groups(data).any(|(_, info)| info.id == group && target.frees_types_in(info))
+            && target
+                .measurements
+                .iter()
+                .flatten()
+                .any(|name| asked.iter().any(|field| field.measurement == *name))
+    })
 }
 
 async fn known_to(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId, asked: &Fields) -> Fields {

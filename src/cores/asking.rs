@@ -55,6 +55,18 @@ impl Cores {
         }
     }
 
+    /// Frees a measurement's field types in a group on all cores. The registrar goes first, because a core that
+    /// has forgotten a type would otherwise learn it from there again.
+    pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+        let forget = |core| {
+            self.ask(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
+        };
+        let registrar = placement::registrar_of(group, self.count());
+        forget(registrar).await?;
+        let others = (0..self.count()).filter(|core| *core != registrar);
+        together(others.map(forget).collect()).await.into_iter().collect()
+    }
+
     pub async fn catalog(&self, core: usize, request: CatalogRequest) -> Result<CatalogReply> {
         match self.call(core, CoreRequest::Catalog(request)).await? {
             CoreReply::Catalog(reply) => reply,

@@ -37,7 +37,7 @@ pub enum CoreRequest {
     Delete(DeleteRequest),
     /// Asked of every core: those that own one of them remove its data.
     DropShards(Vec<ShardRef>),
-    /// Asked of every core after DROP MEASUREMENT.
+    /// Sent to every core when a measurement has lost its last series in a group.
     ForgetMeasurement {
         group: ShardGroupId,
         measurement: Vec<u8>,

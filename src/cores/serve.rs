@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::index::fields::FieldTypes;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
 use tidemark_engine::store::{ShardWrite, Step, Store, WriteOutcome};
@@ -341,14 +341,29 @@ impl<D: Disk> Server<D> {
                 .and_modify(|clock| *clock = version.0.max(*clock))
                 .or_insert(version.0);
             let unknown = self.store.unknown_fields(write.group, &write.batch);
+            // A late batch, such as a hint, must not bring back the types that a delete has freed.
+            if unknown.is_empty() || write.batch.is_checked() && self.store.may_be_deleted(write) {
+                continue;
+            }
             for asked in unknown.chunks(FIELDS_ASKED_AT_ONCE) {
-                let known = self.cores.register_fields(write.group, asked.to_vec()).await?;
-                self.store.learn_fields(write.group, &known);
+                self.register_fields(write.group, asked).await?;
             }
         }
         // A full pool has as long as a write may take to get room by snapshots; then the store itself refuses.
         self.cores.runtime().timeout(self.cores.0.write_timeout, self.store.write_room(&writes)).await;
         self.store.write(writes, self.now_ns()).await
+    }
+
+    /// Registers fields with the group's registrar core. Returns the types that hold, which this core caches.
+    async fn register_fields(
+        &self,
+        group: ShardGroupId,
+        asked: &[FieldDefinition],
+    ) -> Result<Vec<FieldDefinition>> {
+        let held =
+            look_up(&self.store.field_types(), || self.cores.register_fields(group, asked.to_vec())).await?;
+        self.store.learn_fields(group, &held);
+        Ok(held)
     }
 
     async fn drop_shards(&self, shards: Vec<ShardRef>) -> Result<()> {

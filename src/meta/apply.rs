@@ -487,10 +487,7 @@ fn start_delete(data: &mut Data, version: Version, asked: NodeId, target: &Delet
 
 /// The nodes that have data a delete may take.
 fn holders(data: &Data, target: &DeleteTarget) -> Vec<NodeId> {
-    let database = data.database_by_id(target.database);
-    let policies = database.into_iter().flat_map(|database| &database.retention_policies);
-    let meant = policies.filter(|policy| target.retention_policy.is_none_or(|wanted| wanted == policy.id));
-    let shards = meant.flat_map(|policy| policy.groups_in(target.time)).flat_map(|group| &group.shards);
+    let shards = target.groups(data).flat_map(|(_, group)| &group.shards);
     let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
     nodes.into_iter().collect()
 }

@@ -201,6 +201,31 @@ pub struct DeleteTarget {
     pub whole_measurements: bool,
 }
 
+impl DeleteTarget {
+    /// The `series` of a delete that removes no rows and only frees field types.
+    pub const NO_SERIES: Option<TagFilter> = Some(TagFilter::Constant(false));
+
+    /// Returns whether the delete certainly leaves no series of its named measurements in a group that it
+    /// overlaps, so that their field types go with it.
+    pub fn frees_types_in(&self, group: &ShardGroupInfo) -> bool {
+        let range = group.range().intersect(&TimeRange::ALL);
+        let is_whole = self.series.is_none() && self.time.intersect(&range) == range;
+        self.measurements.is_some() && (self.whole_measurements || is_whole)
+    }
+
+    /// Returns the live groups that the delete overlaps, each with its retention policy, in order of time.
+    pub fn groups<'a>(
+        &self,
+        data: &'a Data,
+    ) -> impl Iterator<Item = (&'a RetentionPolicyInfo, &'a ShardGroupInfo)> {
+        let policies =
+            data.database_by_id(self.database).into_iter().flat_map(|database| &database.retention_policies);
+        policies
+            .filter(|policy| self.retention_policy.is_none_or(|wanted| wanted == policy.id))
+            .flat_map(|policy| policy.groups_in(self.time).map(move |group| (&**policy, &**group)))
+    }
+}
+
 impl Data {
     pub fn database(&self, name: &str) -> Option<&Arc<DatabaseInfo>> {
         self.databases.iter().find(|database| database.name == name)

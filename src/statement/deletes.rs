@@ -10,11 +10,14 @@
 //! is alone keeps no versions: its next start says so and forgets the delete.
 //!
 //! One that the catalogue numbers after the asked node has given up waiting was begun nowhere, and is taken off the list.
+//!
+//! A measurement's field types in a shard group are freed with its last series there: see [`emptied`].
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_lite::future::zip;
 use tidemark_engine::Error;
 use tidemark_engine::model::coded::{bytes_of, whole};
 use tidemark_engine::model::{NodeId, Version};
@@ -22,10 +25,12 @@ use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::together::together;
 
+use super::emptied;
 use crate::cluster::{Answer, Call, CallError, watch};
 use crate::cores::{CoreRequest, Cores};
-use crate::meta::{Command, DeleteTarget, MetaError, PendingDelete};
+use crate::meta::{Command, Data, DeleteTarget, MetaError, PendingDelete};
 use crate::query::error::{QueryError, Result};
+use crate::query::source::fan_out::FanOut;
 use crate::query::source::peers::{Peers, Unanswered};
 use crate::query::source::pieces::{Piece, send, while_working};
 use crate::runtime::Priority;
@@ -56,9 +61,30 @@ impl Deletes {
     /// Deletes on all nodes, to the end, whoever waits for it.
     pub async fn run(&self, target: DeleteTarget) -> Result<()> {
         let deletes = self.clone();
-        to_its_end(&self.cores, async move { deletes.everywhere(target).await })
+        to_its_end(&self.cores, async move { deletes.with_types(target).await })
             .await
             .unwrap_or(Err(QueryError::Engine(Error::Closed)))
+    }
+
+    /// Deletes the rows, then frees the field types of the measurements that this has emptied.
+    async fn with_types(&self, target: DeleteTarget) -> Result<()> {
+        let source = FanOut::new(self.cores.clone(), self.peers.clone());
+        let affected = emptied::affected(&source, &self.cores.view().current(), &target).await;
+        self.everywhere(target.clone()).await?;
+        let freed = async {
+            for types in emptied::types_to_free(&source, &target, affected?).await? {
+                self.everywhere(types).await?;
+            }
+            Ok::<(), QueryError>(())
+        };
+        // The rows are gone, so the statement has succeeded even if some shard cannot be read now.
+        if let Err(error) = freed.await {
+            tracing::warn!(
+                %error,
+                "failed to free the field types of measurements that a delete may have emptied; DROP MEASUREMENT frees them"
+            );
+        }
+        Ok(())
     }
 
     async fn everywhere(&self, target: DeleteTarget) -> Result<()> {
@@ -75,8 +101,9 @@ impl Deletes {
         // Without it the database is gone.
         let holders = holders.map_or(&[][..], |left| left);
         let carried_out = holders.iter().map(|node| self.on(*node, version, &target)).collect();
+        let (outcomes, ()) = zip(together(carried_out), self.on_others(holders, version, &target)).await;
         let (mut done, mut failed) = (Vec::new(), None);
-        for (node, outcome) in holders.iter().zip(together(carried_out).await) {
+        for (node, outcome) in holders.iter().zip(outcomes) {
             match outcome {
                 Ok(()) => done.push(*node),
                 Err(Unanswered::Failed(error)) => failed = Some(error),
@@ -107,6 +134,22 @@ impl Deletes {
         failed.map_or(Ok(()), |error| Err(QueryError::Engine(error)))?;
         noted?;
         Ok(())
+    }
+
+    /// Sends a delete that frees field types to the reachable nodes without shards of it: they cache the types of
+    /// the writes that they coordinate.
+    async fn on_others(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
+        let data = self.cores.view().current();
+        if !target.groups(&data).any(|(_, group)| target.frees_types_in(group)) {
+            return;
+        }
+        let others = data.nodes.iter().map(|node| node.id).filter(|node| !holders.contains(node));
+        let sent = others.filter(|node| *node == self.this() || self.peers.is_there(*node)).map(|node| async move {
+            if self.on(node, version, target).await.is_err() {
+                tracing::warn!(%node, "failed to free field types on a node without shards; repeat the delete");
+            }
+        });
+        together(sent.collect()).await;
     }
 
     async fn on(&self, node: NodeId, version: Version, target: &DeleteTarget) -> Result<(), Unanswered> {
@@ -238,25 +281,34 @@ async fn to_its_end<T: 'static>(cores: &Cores, work: impl Future<Output = T> + '
     outcome.recv_async().await.ok()
 }
 
-/// Has every core delete from its own shards what the delete names.
+/// Carries out a delete on this node: first the rows, then the field types that go with them.
 async fn here(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<(), Error> {
     let data = cores.view().current();
+    if target.series != DeleteTarget::NO_SERIES {
+        delete_rows(cores, &data, version, target).await?;
+    }
+    for (_, group) in target.groups(&data).filter(|(_, group)| target.frees_types_in(group)) {
+        for measurement in target.measurements.iter().flatten() {
+            cores.forget_measurement(group.id, measurement).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Has every core delete from its own shards what the delete names.
+async fn delete_rows(
+    cores: &Cores,
+    data: &Data,
+    version: Version,
+    target: &DeleteTarget,
+) -> Result<(), Error> {
     // A node that is alone has no row that is newer.
     let version = (data.nodes.len() > 1).then_some(version);
-    // Dropped meanwhile: nothing is left to delete.
-    let Some(database) = data.database_by_id(target.database) else { return Ok(()) };
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
-    let mut groups = Vec::new();
-    for policy in &database.retention_policies {
-        if target.retention_policy.is_some_and(|wanted| wanted != policy.id) {
-            continue;
-        }
-        for group in policy.groups_in(target.time) {
-            groups.push(group.id);
-            for shard in &group.shards {
-                if let Some(core) = cores.core_of(shard) {
-                    shards[core].push(ShardRef { shard: shard.id, group: group.id });
-                }
+    for (_, group) in target.groups(data) {
+        for shard in &group.shards {
+            if let Some(core) = cores.core_of(shard) {
+                shards[core].push(ShardRef { shard: shard.id, group: group.id });
             }
         }
     }
@@ -278,14 +330,6 @@ async fn here(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<
             })
         })
         .await?;
-    }
-    if target.whole_measurements {
-        for name in measurements.iter().flatten() {
-            for &group in &groups {
-                ask_all(cores, |_| Some(CoreRequest::ForgetMeasurement { group, measurement: name.clone() }))
-                    .await?;
-            }
-        }
     }
     Ok(())
 }

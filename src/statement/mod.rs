@@ -8,6 +8,7 @@ pub mod credentials;
 mod ddl;
 mod delete;
 pub mod deletes;
+mod emptied;
 pub mod environment;
 pub mod executor;
 mod into;

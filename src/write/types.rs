@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
 use tidemark_engine::model::ShardGroupId;
 use tidemark_engine::store::WriteOutcome;
 
@@ -32,7 +32,7 @@ pub async fn check(
     let group: ShardGroupId = routed.write.group;
     let unknown = types.borrow().unknown(group, &routed.write.batch);
     for asked in unknown.chunks(ASKED_AT_ONCE) {
-        let decided = registrar.decide(routed, asked.to_vec()).await?;
+        let decided = look_up(types, || registrar.decide(routed, asked.to_vec())).await?;
         types.borrow_mut().learn(group, &decided);
     }
     Ok(types.borrow().admit(group, &mut routed.write.batch).into())

@@ -7,6 +7,7 @@
 mod cluster;
 mod copies;
 mod deletes;
+mod field_types;
 mod first_start;
 mod lagging;
 mod life;

@@ -1,10 +1,12 @@
 //! Types of fields: per (shard group, measurement), the same for all shards of the group.
 //!
 //! [`FieldTypes`] is a core's copy. It only ever learns what the group's registrar answered, so a type in it is final
-//! while the group lives (or until its measurement is dropped). [`Registrar`](super::registrar::Registrar) is the side
+//! while the group lives (or until its measurement loses its last series). [`Registrar`](super::registrar::Registrar) is the side
 //! that decides: first arrival wins.
 //!
 //! These types only decide which writes are accepted. Stored values keep their own (`model/mixed_types.rs`).
+
+use std::cell::RefCell;
 
 use hashbrown::{HashMap, HashSet};
 
@@ -40,6 +42,8 @@ pub type MeasurementFields = HashMap<Vec<u8>, FieldType>;
 pub struct FieldTypes {
     groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
     bytes: u64,
+    /// How often a measurement was forgotten: see [`look_up`].
+    forgotten: u64,
 }
 
 /// Per shape of a batch: the conflict that refuses its rows.
@@ -202,6 +206,7 @@ impl FieldTypes {
     }
 
     pub fn forget_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
+        self.forgotten += 1;
         if let Some(fields) = self.groups.get_mut(&group).and_then(|group| group.remove(measurement)) {
             self.bytes -= bytes_of(measurement, &fields).min(self.bytes);
         }
@@ -210,6 +215,22 @@ impl FieldTypes {
     pub fn forget_group(&mut self, group: ShardGroupId) {
         for (measurement, fields) in self.groups.remove(&group).into_iter().flatten() {
             self.bytes -= bytes_of(&measurement, &fields).min(self.bytes);
+        }
+    }
+}
+
+/// Asks the registrar for types that `types` is about to learn, and asks once more if a measurement was forgotten
+/// meanwhile. The first response may then hold a freed type, which this core would keep enforcing.
+pub async fn look_up<T, E, F: Future<Output = Result<T, E>>>(
+    types: &RefCell<FieldTypes>,
+    ask: impl Fn() -> F,
+) -> Result<T, E> {
+    let forgotten = types.borrow().forgotten;
+    let mut is_first = true;
+    loop {
+        let response = ask().await?;
+        if !std::mem::take(&mut is_first) || types.borrow().forgotten == forgotten {
+            return Ok(response);
         }
     }
 }
@@ -314,6 +335,21 @@ mod tests {
         let types: Vec<FieldType> = answer.iter().map(|definition| definition.field_type).collect();
         assert_eq!(types, [FieldType::Float, FieldType::Integer, FieldType::Float, FieldType::Boolean]);
         assert_eq!(new, [asked[0].clone(), asked[1].clone(), asked[3].clone()]);
+    }
+
+    #[test]
+    fn a_lookup_that_overlaps_a_drop_is_repeated_once() {
+        for (drops, expected) in [(false, 1), (true, 2)] {
+            let (types, asked) = (RefCell::new(FieldTypes::new()), std::cell::Cell::new(0));
+            let ask = || async {
+                if drops {
+                    types.borrow_mut().forget_measurement(GROUP, b"m");
+                }
+                asked.set(asked.get() + 1);
+                Ok::<_, ()>(asked.get())
+            };
+            assert_eq!(futures_lite::future::block_on(look_up(&types, ask)), Ok(expected));
+        }
     }
 
     #[test]

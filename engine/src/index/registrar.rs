@@ -92,6 +92,9 @@ impl<D: Disk> Registrar<D> {
     pub async fn forget(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let _inside = self.deciding.enter().await;
         let journal = self.journal(group).await?;
+        if self.types.borrow().fields(group, measurement).is_none() {
+            return Ok(());
+        }
         let mut record = vec![1];
         record.extend_from_slice(measurement);
         journal.append(&record).await?;

@@ -145,6 +145,13 @@ impl<D: Disk> Store<D> {
         self.has_peers() && (version < (self.0.mark.get(), 0) || in_files())
     }
 
+    /// Returns whether a write arrives so late that a newer delete may already apply to its rows.
+    pub fn may_be_deleted(&self, write: &ShardWrite) -> bool {
+        let shard = self.0.shards.borrow().get(&write.shard).cloned();
+        self.has_been_here(write)
+            || shard.is_some_and(|shard| !shard.deletes_behind(write.batch.version()).is_empty())
+    }
+
     /// All of a lesser version that belongs into the shard has been there, and may have lost its versions in the files.
     pub async fn settled_in(&self, shard: ShardRef) -> Result<Version> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);

@@ -1,0 +1,233 @@
+//! A field with values of several types, and when a field's type is freed.
+
+use std::time::Duration;
+
+use futures_lite::future::zip;
+use tidemark::query::result::Cell;
+use tidemark::runtime::sim::Simulation;
+use tidemark::write::Consistency;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::batch::put_value;
+use tidemark_engine::model::{BatchBuilder, SeriesKey, Value};
+use tidemark_engine::store::ShardWrite;
+
+use crate::cluster::NODES;
+use crate::copies::simulated;
+use crate::node::Node;
+use crate::outages::node;
+
+const CORES: usize = 3;
+const WEEK: i64 = 7 * 86_400_000_000_000;
+
+/// Returns the cells of a result without its times, separated by spaces.
+async fn cells(node: &Node, statement: &str) -> String {
+    let result = node.query(0, statement).await.unwrap_or_else(|error| panic!("{statement}: {error}"));
+    let mut cells = Vec::new();
+    for series in &result.series {
+        for row in 0..series.rows() {
+            cells.extend(series.values.iter().filter_map(|column| match column.get(row) {
+                Cell::Time(_) => None,
+                Cell::Float(value) => Some(format!("{value:?}")),
+                Cell::Integer(value) => Some(format!("{value}i")),
+                Cell::String(text) => Some(String::from_utf8_lossy(&text).into_owned()),
+                other => Some(format!("{other:?}")),
+            }));
+        }
+    }
+    cells.join(" ")
+}
+
+/// Stores a value of `m.v` as if another node had checked its type.
+async fn write_checked(node: &Node, time: i64, value: Value) {
+    let (key, mut builder, mut values) = (SeriesKey::build(b"m", &[]), BatchBuilder::new(), Vec::new());
+    let series = builder.add_series(key.hash(), &key.0);
+    let shape = builder.add_shape(b"m", [(value.field_type(), &b"v"[..])].into_iter());
+    put_value(&mut values, &value);
+    builder.add_row(series, shape, time, &values);
+    let (cores, (clock, writer)) = (node.cores(), node.cores().version());
+    let mut batch = builder.finish(clock, writer);
+    batch.set_checked();
+    let data = cores.view().current();
+    let group = data.retention_policy("db", "").and_then(|policy| policy.group_at(time)).expect("a group");
+    let shard = group.shard_for(key.hash());
+    let write = ShardWrite { shard: shard.id, group: group.id, batch };
+    cores.write(cores.core_of(shard).expect("an owner"), vec![write]).await.expect("written");
+}
+
+/// Returns whether the node accepts a line. Only a type conflict may keep it from doing so.
+async fn accepts(node: &Node, core: usize, line: &str) -> bool {
+    let written = node.write_at(Consistency::All, core, line).await;
+    written.inspect_err(|error| assert!(error.to_string().contains("type conflict"), "{error}")).is_ok()
+}
+
+#[test]
+fn queries_choose_among_the_types_of_a_field_by_precedence() {
+    let simulation = Simulation::new(1);
+    let own = simulation.clone();
+    simulation.block_on(async move {
+        let disk = SimDisk::new(1);
+        let mut node = Node::start(&own, &disk, CORES).await.expect("starts");
+        node.query(0, "CREATE DATABASE db").await.expect("created");
+        node.write(0, "m v=1i 1\nm v=2i 2\nm v=9i 3\nm v=5i 5").await.expect("written");
+        write_checked(&node, 3, Value::String(b"three".to_vec())).await;
+        write_checked(&node, 4, Value::Float(4.5)).await;
+        write_checked(&node, 6, Value::Boolean(true)).await;
+        for place in ["cache", "file"] {
+            for (statement, expected) in [
+                ("SHOW FIELD KEYS", "v boolean v float v integer v string"),
+                ("SELECT v FROM m", "1.0 2.0 4.5 5.0"),
+                ("SELECT * FROM m ORDER BY time DESC LIMIT 2", "5.0 4.5"),
+                ("SELECT v::integer FROM m", "1i 2i 4i 5i"),
+                ("SELECT v::string FROM m", "three"),
+                ("SELECT v::boolean FROM m", "Boolean(true)"),
+                ("SELECT v FROM m WHERE v > 1.5", "2.0 4.5 5.0"),
+                ("SELECT v::string FROM m WHERE v::string = 'three'", "three"),
+                ("SELECT count(v), sum(v), min(v), max(v) FROM m", "4i 12.5 1.0 5.0"),
+                ("SELECT first(v), last(v) FROM m", "1.0 5.0"),
+                ("SELECT last(v::string) FROM m", "three"),
+            ] {
+                assert_eq!(cells(&node, statement).await, expected, "{statement}, from the {place}");
+            }
+            node.close().await.expect("closed");
+            node = Node::start(&own, &disk, CORES).await.expect("starts again");
+        }
+    });
+}
+
+#[test]
+fn a_write_that_overlaps_a_drop_leaves_no_type_without_values() {
+    simulated(async |world| {
+        for at in 0..NODES {
+            world.start(at, 1).await.expect("starts");
+        }
+        let (first, last, runtime) = (node(&world, 0), node(&world, NODES - 1), world.simulation.runtime());
+        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("created");
+        for round in 0..30 {
+            let (old, drop) = (format!("m{round} v=1i 1"), format!("DROP MEASUREMENT m{round}"));
+            assert!(accepts(&last, 0, &old).await);
+            let overlapping = async {
+                runtime.sleep(Duration::from_micros(10 * round * round)).await;
+                accepts(&last, 0, &old).await
+            };
+            zip(first.query(0, &drop), overlapping).await.0.expect("dropped");
+            let is_accepted = accepts(&first, 0, &format!("m{round} v=3.5 2")).await;
+            let stored = cells(&last, &format!("SELECT v FROM m{round}")).await;
+            // Only a value that is still there may keep the new type out.
+            assert!(stored.ends_with(if is_accepted { "3.5" } else { "1i" }), "round {round}: {stored}");
+        }
+    });
+}
+
+/// Statements, and whether they free the type of `m.v` in the first and in the second week.
+const DELETES: [(&str, [bool; 2]); 9] = [
+    ("DELETE FROM m", [true, true]),
+    ("DROP SERIES FROM /m/", [true, true]),
+    ("DROP SERIES WHERE host =~ /a|b/", [true, true]),
+    ("DROP SERIES FROM m WHERE host = 'a'", [false, true]),
+    ("DROP SERIES FROM m WHERE host = 'b'", [false, false]),
+    ("DROP SERIES FROM m WHERE host = 'a'; DROP SERIES FROM m WHERE host = 'b'", [true, true]),
+    ("DELETE WHERE time < 10", [true, false]),
+    ("DELETE FROM m WHERE time < 2", [false, false]),
+    ("DELETE FROM m WHERE time < 2; DELETE FROM m WHERE time > 2", [true, true]),
+];
+
+/// Floats, which would hide strings from a query if their type were still listed.
+fn floats() -> String {
+    format!("m,host=a v=1 1\nm,host=a v=2 3\nm,host=b v=3 4\nm,host=a v=4 {WEEK}")
+}
+
+async fn check_freed(node: &Node, core: usize, statement: &str, freed: [bool; 2]) {
+    for (time, is_freed) in [5, WEEK + 5].into_iter().zip(freed) {
+        let line = format!("m,host=a v=\"text\" {time}");
+        assert_eq!(accepts(node, core, &line).await, is_freed, "{statement}, at {time}");
+    }
+    if freed == [true, true] {
+        assert_eq!(cells(node, "SELECT v FROM m").await, "text text", "{statement}");
+    }
+}
+
+#[test]
+fn a_type_is_freed_with_the_last_series_of_its_measurement() {
+    for (seed, (statement, freed)) in (0..).zip(DELETES) {
+        for restarts in [false, true] {
+            let simulation = Simulation::new(seed);
+            let own = simulation.clone();
+            simulation.block_on(async move {
+                let disk = SimDisk::new(seed);
+                let restart = async |node: Node| match restarts {
+                    false => node,
+                    true => {
+                        node.close().await.expect("closed");
+                        Node::start(&own, &disk, CORES).await.expect("starts again")
+                    }
+                };
+                let node = Node::start(&own, &disk, CORES).await.expect("starts");
+                node.query(0, "CREATE DATABASE db").await.expect("created");
+                node.write(0, &floats()).await.expect("written");
+                let node = restart(node).await;
+                node.query(1, statement).await.expect("deleted");
+                check_freed(&restart(node).await, 2, statement, freed).await;
+            });
+        }
+    }
+}
+
+#[test]
+fn a_type_is_freed_on_every_node() {
+    simulated(async |world| {
+        for at in 0..NODES {
+            world.start(at, 1).await.expect("starts");
+        }
+        for (statement, freed) in DELETES {
+            let create = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 1";
+            node(&world, 0).query(0, create).await.expect("created");
+            for at in 0..NODES {
+                assert!(accepts(&node(&world, at), 0, &floats()).await);
+            }
+            // Simulated time: the clocks of the nodes agree only to some milliseconds, and order the delete.
+            world.simulation.runtime().sleep(Duration::from_millis(100)).await;
+            node(&world, 1).query(0, statement).await.expect("deleted");
+            for at in 0..NODES {
+                check_freed(&node(&world, at), 0, statement, freed).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_node_without_a_shard_forgets_the_types_of_a_dropped_measurement() {
+    simulated(async |world| {
+        world.start(0, 1).await.expect("starts");
+        let owner = node(&world, 0);
+        owner.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("created");
+        assert!(accepts(&owner, 0, "m v=1i 1").await);
+        world.start(1, 1).await.expect("joins");
+        let other = node(&world, 1);
+        assert!(accepts(&other, 0, "m v=2i 2").await);
+        owner.query(0, "DROP MEASUREMENT m").await.expect("dropped");
+        assert!(accepts(&other, 0, "m v=2.5 3").await);
+        assert!(!accepts(&other, 0, "m v=7i 4").await);
+    });
+}
+
+/// The hints that the node receives after the delete hold deleted rows of the old type.
+#[test]
+fn a_node_that_missed_a_delete_frees_the_type_when_it_returns() {
+    simulated(async |world| {
+        for at in 0..NODES {
+            world.start(at, 1).await.expect("starts");
+        }
+        let first = node(&world, 0);
+        first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("created");
+        assert!(accepts(&first, 0, "m v=1i 1").await);
+        world.kill(2, false);
+        first.write_at(Consistency::Quorum, 0, "m v=2i 2").await.expect("written");
+        first.query(0, "DELETE FROM m").await.expect("deleted");
+        first.write_at(Consistency::Quorum, 0, "m v=3.5 3").await.expect("written");
+        world.start(2, 1).await.expect("starts again");
+        // Simulated time, in which the hints are delivered.
+        world.simulation.runtime().sleep(Duration::from_secs(20)).await;
+        assert!(accepts(&node(&world, 2), 0, "m v=4.5 4").await);
+        assert_eq!(cells(&node(&world, 2), "SELECT v FROM m").await, "3.5 4.5");
+    });
+}
