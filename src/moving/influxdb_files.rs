@@ -3,8 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
+use hashbrown::HashMap;
 use tidemark_engine::disk::plain::PlainDisk;
-use tidemark_engine::model::Column;
+use tidemark_engine::model::{Column, FieldType};
 use tidemark_engine::tsm::{
     BlockCache, BlockEntry, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted,
 };
@@ -61,6 +62,32 @@ impl Lane {
         fields.dedup();
         fields.sort_by_key(|field| &self.schema.fields[field.0 as usize].name);
         Ok(fields)
+    }
+}
+
+/// The types written so far, by measurement and field.
+#[derive(Default)]
+struct Types(HashMap<Vec<u8>, HashMap<Vec<u8>, FieldType>>);
+
+impl Types {
+    /// Fails if one of these fields was written with another type, which an InfluxDB shard cannot hold.
+    fn check(&mut self, schema: &Schema, fields: &[FieldId]) -> Result<()> {
+        for field in fields.iter().map(|field| &schema.fields[field.0 as usize]) {
+            let measurement = &schema.measurements[field.measurement as usize].name;
+            let types = self.0.entry_ref(measurement).or_default();
+            let known = *types.entry_ref(&field.name).or_insert(field.field_type);
+            if known != field.field_type {
+                return Err(format!(
+                    "field \"{}\" of measurement \"{}\" has {} and {} values in one shard group, and InfluxDB \
+                     allows one type per shard; delete the values of one type, or use `inspect export`",
+                    String::from_utf8_lossy(&field.name),
+                    String::from_utf8_lossy(measurement),
+                    known.name(),
+                    field.field_type.name()
+                ));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -128,12 +155,13 @@ pub async fn write(disk: &PlainDisk, files: &[String], folder: &Path) -> Result<
         lanes.push(Lane::open(disk, file).await?);
     }
     let mut piles = Piles { folder: folder.to_owned(), begun: 0, open: Vec::new() };
-    let (mut written, mut key) = (0, Vec::new());
+    let (mut written, mut key, mut types) = (0, Vec::new(), Types::default());
     loop {
         let next =
             lanes.iter_mut().filter(|lane| !lane.is_over).min_by(|a, b| a.series.key.cmp(&b.series.key));
         let Some(lane) = next else { break };
         let fields = lane.fields()?;
+        types.check(&lane.schema, &fields)?;
         let rows: u64 = lane.series.blocks.iter().map(|block| u64::from(block.rows)).sum();
         let together = usize::try_from((VALUES_MAX / rows.max(1)).max(1)).unwrap_or(usize::MAX);
         let mut pile = None;
@@ -183,6 +211,9 @@ async fn read(
                 let Arrived { times, values } = present(&block.times, column);
                 let column = Column { data: values, present: None };
                 match &mut columns[at] {
+                    Some((_, known)) if known.field_type() != column.field_type() => {
+                        return Err("corrupt file: the blocks of a column differ in type".to_owned());
+                    }
                     Some((all, known)) => {
                         all.extend_from_slice(&times);
                         known.append(&column);

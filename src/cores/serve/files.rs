@@ -100,34 +100,30 @@ impl<D: Disk> Server<D> {
         self.store.take_copy(shard, &manifest, &replayed, self.now_ns()).await
     }
 
-    /// A field has one type in a group: a file from outside that says otherwise is not taken.
     async fn take_file(&self, shard: ShardRef, name: u64) -> Result<()> {
-        if let Some(conflict) = self.learn_fields(shard, name).await? {
-            self.store.forget_incoming(shard, name).await?;
-            return Err(Error::Invalid(conflict));
-        }
+        self.learn_fields(shard, name).await?;
         self.store.take_beneath(shard, name).await
     }
 
-    /// Checks a file that came in; tells the first of its fields that has another type here. That does not keep out what another
-    /// owner has: two types may get in while nodes are away, and then all owners hold both.
-    async fn learn_fields(&self, shard: ShardRef, name: u64) -> Result<Option<String>> {
+    /// Verifies an incoming file and registers its fields. A field that has another type here does not keep the
+    /// file out, because its values were acknowledged once: the shard stores both types.
+    async fn learn_fields(&self, shard: ShardRef, name: u64) -> Result<()> {
         let (fields, mut conflict) = (self.store.check_incoming(shard, name).await?, None);
         for asked in fields.chunks(FIELDS_ASKED_AT_ONCE) {
-            let held = self.cores.register_fields(shard.group, asked.to_vec()).await?;
-            let differing = asked.iter().zip(&held).find(|(asked, held)| asked.field_type != held.field_type);
-            conflict = conflict.or(differing.map(|(field, known)| {
-                format!(
-                    "field \"{}\" on measurement \"{}\" is type {} in the file, already exists as type {}",
-                    String::from_utf8_lossy(&field.field),
-                    String::from_utf8_lossy(&field.measurement),
-                    field.field_type.name(),
-                    known.field_type.name()
-                )
-            }));
-            self.store.learn_fields(shard.group, &held);
+            let held = self.register_fields(shard.group, asked).await?;
+            conflict = conflict.or(asked.iter().zip(held).find(|(asked, held)| *asked != held));
         }
-        Ok(conflict)
+        if let Some((field, held)) = conflict {
+            tracing::warn!(
+                shard = shard.shard.0,
+                measurement = %String::from_utf8_lossy(&field.measurement),
+                field = %String::from_utf8_lossy(&field.field),
+                in_file = field.field_type.name(),
+                registered = held.field_type.name(),
+                "an incoming file has a field with a second type; both are stored, and field::type selects one"
+            );
+        }
+        Ok(())
     }
 }
 
