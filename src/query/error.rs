@@ -13,6 +13,8 @@ pub type Result<T, E = QueryError> = std::result::Result<T, E>;
 pub enum QueryError {
     /// The statement is wrong, or names what is not there. The text is InfluxDB's.
     Statement(String),
+    /// A function does not accept the type of its argument. The text is InfluxDB's.
+    UnsupportedType(String),
     /// `max-select-series`.
     SeriesMax { wanted: u64, max: u64 },
     /// `max-select-buckets`.
@@ -47,7 +49,7 @@ impl QueryError {
 impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Statement(text) => f.write_str(text),
+            Self::Statement(text) | Self::UnsupportedType(text) => f.write_str(text),
             Self::SeriesMax { wanted, max } => {
                 write!(f, "max-select-series limit exceeded: ({wanted}/{max})")
             }

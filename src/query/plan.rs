@@ -13,6 +13,7 @@ pub mod condition;
 pub mod eval;
 pub mod inputs;
 pub mod partials;
+pub mod prune;
 pub mod rewrite;
 pub mod stand_ins;
 pub mod types;
@@ -21,7 +22,7 @@ pub mod where_clause;
 use std::borrow::Cow;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::Value;
+use tidemark_engine::model::{FieldType, Value};
 use tidemark_engine::scan::filter::Division;
 use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn, TagFilter};
 
@@ -370,7 +371,11 @@ impl Planner<'_> {
     ) -> Result<Vec<(&'e Expr, Expr)>> {
         let mut found = Vec::new();
         for (expr, _) in calls.iter().zip(positions).filter(|(_, position)| position.is_none()) {
-            let Some(field_type) = self.resolved.type_of(expr)?.field_type() else { continue };
+            let field_type = match self.resolved.type_of(expr)? {
+                Type::Tag => Some(FieldType::Float),
+                other => other.field_type(),
+            };
+            let Some(field_type) = field_type else { continue };
             let literal = match fill_value(self.resolved.compiled.fill, field_type) {
                 Some(Value::Float(value)) => Expr::Number(value),
                 Some(Value::Integer(value)) => Expr::Integer(value),

@@ -11,6 +11,7 @@ use super::control::Limits;
 use super::error::{QueryError, Result};
 use super::exec::SelectStream;
 use super::plan::compile::compile;
+use super::plan::prune::prune_sources;
 use super::plan::rewrite::{Defaults, resolve};
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, Cut, ResultSink, Series};
@@ -41,9 +42,15 @@ pub async fn prepare<D: DataSource>(
     let time_name = compiled.time_name.clone();
     let limits = context.control.limits();
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
-    let resolved = resolve(source, &context.defaults, &limits, compiled).await?;
+    let mut resolved = resolve(source, &context.defaults, &limits, compiled).await?;
     context.control.between_steps().await?;
-    let plan = plan(&resolved, &context.control).await?;
+    let plan = match plan(&resolved, &context.control).await {
+        Err(QueryError::UnsupportedType(_)) => {
+            prune_sources(source, &mut resolved, &context.control).await?;
+            plan(&resolved, &context.control).await?
+        }
+        planned => planned?,
+    };
     context.control.between_steps().await?;
     if let Some(interval) = interval
         && !is_raw

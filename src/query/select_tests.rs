@@ -523,3 +523,38 @@ fn of_a_selector_with_other_columns_only_rows_of_its_points_are_read() {
         assert!(read <= read_max, "{query}: {read} points were read");
     }
 }
+
+/// What [`values`] returns for a result without series.
+const EMPTY: &str = "{\"results\":[{\"statement_id\":0";
+
+#[test]
+fn a_call_on_a_tag_has_no_values() {
+    let source = source("vm,size=4 load=2 1\nvm,size=8 load=4 2", "");
+    let windows = "FROM vm WHERE time >= 0s AND time < 4s GROUP BY time(2s)";
+    for (query, expected) in [
+        ("SELECT mean(size) FROM vm", EMPTY),
+        ("SELECT derivative(size) FROM vm", EMPTY),
+        ("SELECT top(size, 1) FROM vm", EMPTY),
+        ("SELECT first(size), load FROM vm", EMPTY),
+        ("SELECT mean(load), max(size), count(size), last(size::tag) FROM vm", "[[0,3,null,null,null"),
+        (&format!("SELECT mean(load), derivative(max(size)) {windows}"), "[[0,2,null],[2,4,null"),
+        (&format!("SELECT mean(load), max(size), mean(size) + 1 {windows} fill(7)"), "[[0,2,7,8],[2,4,7,8"),
+        // A subquery returns its tags as strings.
+        ("SELECT count(size) FROM (SELECT load FROM vm GROUP BY size)", "[[0,2"),
+        ("SELECT count(size), count(load) FROM vm, (SELECT * FROM vm)", "[[0,2,4"),
+    ] {
+        assert_eq!(values(&source, query), expected, "{query}");
+    }
+}
+
+#[test]
+fn a_call_on_strings_fails_only_if_a_series_is_selected() {
+    let source = source("job,host=a state=\"ok\",n=1 1", "");
+    for query in [
+        "SELECT mean(n), max(state) FROM job WHERE host = 'b'",
+        "SELECT mean(state) FROM (SELECT state FROM job WHERE host = 'b')",
+    ] {
+        assert_eq!(values(&source, query), EMPTY, "{query}");
+        assert!(ask(&source, &query.replace("'b'", "'a'")).contains("unsupported m"), "{query}");
+    }
+}

@@ -4,6 +4,7 @@ use tidemark_engine::model::FieldType;
 
 use super::Planner;
 use super::inputs::Inputs;
+use super::rewrite::ResolvedSource;
 use super::types::{Type, type_of};
 use crate::influxql::ast::{Call, Expr, Fill};
 use crate::query::error::{QueryError, Result};
@@ -198,7 +199,10 @@ impl Planner<'_> {
     ) -> Result<Option<(CallInput, FieldType)>> {
         match argument {
             Expr::VarRef(var) => {
-                let kind = self.kind(var);
+                let kind = match self.kind(var) {
+                    Type::Tag => self.tag_argument_type(),
+                    kind => kind,
+                };
                 let Some(field_type) = kind.field_type() else { return Ok(None) };
                 Ok(Some((CallInput::Column(inputs.position(&var.name, kind)), field_type)))
             }
@@ -211,6 +215,18 @@ impl Planner<'_> {
                 Ok(Some((CallInput::Call(Box::new(inner)), output)))
             }
             _ => Ok(None),
+        }
+    }
+
+    /// Returns the type as which a call reads a tag. A call reads only the fields of a measurement, but any
+    /// column of a subquery.
+    fn tag_argument_type(&self) -> Type {
+        let sources = &self.resolved.sources;
+        match sources.iter().filter(|source| matches!(source, ResolvedSource::Subquery(_))).count() {
+            0 => Type::Unknown,
+            subqueries if subqueries == sources.len() => Type::Tag,
+            // The measurements have no field of that name, so only the subqueries supply values.
+            _ => Type::String,
         }
     }
 }
@@ -240,5 +256,5 @@ fn unsupported(name: &str, input: FieldType) -> QueryError {
         FieldType::Boolean => "boolean",
         FieldType::String => "string",
     };
-    QueryError::statement(format!("unsupported {name} iterator type: *query.{of}InterruptIterator"))
+    QueryError::UnsupportedType(format!("unsupported {name} iterator type: *query.{of}InterruptIterator"))
 }
