@@ -558,3 +558,20 @@ fn a_call_on_strings_fails_only_if_a_series_is_selected() {
         assert!(ask(&source, &query.replace("'b'", "'a'")).contains("unsupported m"), "{query}");
     }
 }
+
+#[test]
+fn a_field_compared_with_a_missing_tag_matches_nothing() {
+    let source =
+        source("job,t=ok state=\"ok\",n=1 1\njob state=\"\",n=2 2\njob,t=ok state=\"bad\",n=3 3", "");
+    for (condition, expected) in [
+        ("state != \"ok\"", EMPTY),
+        ("\"ok\" != state", EMPTY),
+        ("(state) = (\"ok\")", EMPTY),
+        ("state != t", "[[3,3"),
+        ("state = t::tag", "[[1,1"),
+        ("state != \"ok\" OR n = 1", "[[1,1"),
+        ("n = 1 OR t = ''", "[[1,1],[2,2"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT n FROM job WHERE {condition}")), expected, "{condition}");
+    }
+}

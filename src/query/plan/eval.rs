@@ -96,7 +96,8 @@ pub fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Resul
     })
 }
 
-fn scan_op(op: BinaryOp) -> Option<ScanOp> {
+/// Returns the engine's form of an operator; `None` for the regex operators.
+pub fn scan_op(op: BinaryOp) -> Option<ScanOp> {
     Some(match op {
         BinaryOp::Or => ScanOp::Or,
         BinaryOp::And => ScanOp::And,

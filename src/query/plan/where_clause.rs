@@ -5,9 +5,9 @@ use std::borrow::Cow;
 use tidemark_engine::model::Value;
 use tidemark_engine::scan::request::{Expr as ScanExpr, TagFilter};
 
-use crate::influxql::ast::{BinaryOp, DataType, Expr, VarRef};
+use crate::influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef};
 
-use super::eval::scan_expr;
+use super::eval::{scan_expr, scan_op};
 use super::rewrite::{MeasurementAt, ResolvedSource, type_in};
 use super::types::{Type, data_type};
 use crate::query::error::Result;
@@ -93,14 +93,39 @@ fn is_tag(var: &VarRef, at: &MeasurementAt) -> bool {
 fn row_expr(condition: &Expr, at: &MeasurementAt) -> Result<ScanExpr> {
     scan_expr(condition, &|expr| match expr {
         Expr::Binary(binary) => match (binary.left.unparenthesized(), binary.right.unparenthesized()) {
-            (Expr::VarRef(left), Expr::VarRef(right)) => tags_compared(binary.op, left, right, at),
+            (Expr::VarRef(left), Expr::VarRef(right)) => {
+                tags_compared(binary.op, left, right, at).or_else(|| field_compared_with_tag(binary, at))
+            }
             _ => None,
         },
+        other => reference(other, at),
+    })
+}
+
+fn reference(expr: &Expr, at: &MeasurementAt) -> Option<ScanExpr> {
+    match expr.unparenthesized() {
         Expr::VarRef(var) if var.is_time() => Some(ScanExpr::Time),
         Expr::VarRef(var) if is_tag(var, at) => Some(ScanExpr::Tag(var.name.clone().into_bytes())),
         Expr::VarRef(var) => Some(ScanExpr::Field(var.name.clone().into_bytes())),
         _ => None,
-    })
+    }
+}
+
+/// Translates a comparison of a field with a tag, which is false for a series without that tag. A missing tag
+/// equals the empty string only when it is compared with a literal.
+fn field_compared_with_tag(binary: &Binary, at: &MeasurementAt) -> Option<ScanExpr> {
+    use tidemark_engine::scan::request::BinaryOp::{And, NotEqual};
+    let op = scan_op(binary.op).filter(|_| binary.op.is_comparison())?;
+    let (left, right) = (reference(&binary.left, at)?, reference(&binary.right, at)?);
+    let tag = match (&left, &right) {
+        (ScanExpr::Field(_), tag @ ScanExpr::Tag(_)) | (tag @ ScanExpr::Tag(_), ScanExpr::Field(_)) => {
+            tag.clone()
+        }
+        _ => return None,
+    };
+    let both = |op, left, right| ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) };
+    let is_present = both(NotEqual, tag, ScanExpr::Literal(Value::String(Vec::new())));
+    Some(both(And, is_present, both(op, left, right)))
 }
 
 /// Two tags are equal where a series has both, with one value; in all others they differ.
