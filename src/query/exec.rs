@@ -121,7 +121,10 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             }
             self.control.check()?;
             match self.lanes.next().await? {
-                Some((calls, batch)) => self.take(&calls, batch).await?,
+                Some((calls, batch)) => {
+                    self.take(&calls, batch).await?;
+                    self.skip_beyond_limit();
+                }
                 None => {
                     self.finish_group().await?;
                     self.flush_gathered().await?;
@@ -161,7 +164,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 self.control.spent(CALL_NS * (batch.times.len() * fed.len()) as u64).await?;
                 for &at in fed {
                     let (call, ending) = (&mut group.calls[at], &mut self.endings[at]);
-                    if ending.is_ended {
+                    if ending.is_ended || call.has_results(rows_wanted(plan)) {
                         continue;
                     }
                     match call.first_outside(plan, &batch.times, &batch.columns) {
@@ -190,6 +193,19 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             }
         }
         Ok(())
+    }
+
+    /// Skips the remaining rows of the current series once its LIMIT is reached.
+    fn skip_beyond_limit(&mut self) {
+        let Some(group) = self.group.as_mut().filter(|group| !group.skipped) else { return };
+        let has_results = |call: &CallState<'_>| call.has_results(rows_wanted(self.plan));
+        if group.limit_left == Some(0) || (!group.calls.is_empty() && group.calls.iter().all(has_results)) {
+            group.skipped = true;
+            // With one series only there is nothing more to read.
+            if self.plan.dimensions.is_empty() && self.lanes.can_leave() {
+                self.lanes.leave();
+            }
+        }
     }
 
     fn begin_group(&mut self, series: Rc<SeriesId>) -> Result<()> {
@@ -249,11 +265,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let limits = self.control.limits();
         let windows_max = self.windows_max();
         let fills = gather::pending_fill(self.plan).is_none();
-        // LIMIT counts filled windows, too: over years there may be millions that nobody asks for.
-        let rows_wanted = match self.plan.limit {
-            limit if limit > 0 && !self.plan.is_gathered() => limit.saturating_add(self.plan.offset),
-            _ => u64::MAX,
-        };
+        let rows_wanted = rows_wanted(self.plan);
         let mut finished = Vec::with_capacity(calls.len());
         for (call, ending) in calls.into_iter().zip(&mut self.endings) {
             let made = call.finish(fills, rows_wanted, windows_max, ending, &self.control).await;
@@ -304,7 +316,6 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Gives out rows of the current series within its OFFSET and LIMIT.
     async fn emit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
-        let plan = self.plan;
         let Some(group) = &mut self.group else { return Ok(()) };
         let skip = (times.len() as u64).min(group.offset_left) as usize;
         group.offset_left -= skip as u64;
@@ -314,13 +325,6 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         };
         if let Some(left) = &mut group.limit_left {
             *left -= keep as u64;
-            if *left == 0 && plan.calls.is_empty() {
-                group.skipped = true;
-                // With one series only there is nothing more to read.
-                if plan.dimensions.is_empty() && !self.lanes.is_interleaved() {
-                    self.lanes.leave();
-                }
-            }
         }
         if keep == 0 {
             return Ok(());
@@ -378,6 +382,15 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.control.hold(-held - ordering)?;
         self.ready.extend(finished.map_err(|error| too_many_windows(error, rows_max, &limits))?);
         Ok(())
+    }
+}
+
+/// Returns how many results of each call a series needs for its OFFSET and LIMIT. Filled windows count too, and
+/// a range of years has millions of them.
+fn rows_wanted(plan: &Plan) -> u64 {
+    match plan.limit {
+        limit if limit > 0 && !plan.is_gathered() => limit.saturating_add(plan.offset),
+        _ => u64::MAX,
     }
 }
 

@@ -575,3 +575,73 @@ fn a_field_compared_with_a_missing_tag_matches_nothing() {
         assert_eq!(values(&source, &format!("SELECT n FROM job WHERE {condition}")), expected, "{condition}");
     }
 }
+
+/// Returns the values of the first column of a query that may hold 1 MiB.
+fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
+    let Ok(Statement::Select(statement)) = parse_statement(query) else { panic!("{query}") };
+    let control = Control::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });
+    let context =
+        Context { defaults: Defaults { database: "db".to_owned(), ..Defaults::default() }, now: 0, control };
+    let mut collected = Collected::default();
+    block_on(select(source, &statement, &context, &mut collected))?;
+    let cells = |series: &Series| (0..series.rows()).map(|row| series.values[1].get(row)).collect::<Vec<_>>();
+    Ok(collected.series.iter().flat_map(cells).collect())
+}
+
+#[test]
+fn limit_bounds_the_windows_behind_a_transformation() {
+    let source = source("m v=1 1000\nm v=4 1002\nm v=2 1003\nm v=9 1007\nm v=5 1008\nm v=6 1009", "");
+    for call in [
+        "derivative(mean(v))",
+        "non_negative_derivative(max(v))",
+        "difference(count(v))",
+        "non_negative_difference(sum(v))",
+        "cumulative_sum(sum(v))",
+        "moving_average(mean(v), 3)",
+        "elapsed(last(v))",
+        "exponential_moving_average(mean(v), 2)",
+        "kaufmans_efficiency_ratio(mean(v), 2)",
+        "cumulative_sum(difference(median(v)))",
+        "difference(count(distinct(v)))",
+    ] {
+        for fill in ["0", "null", "none", "previous", "linear"] {
+            // The far end of the range is years away. The same query over a short range is the reference.
+            for (order, short, long) in [
+                ("ASC", "time >= 998s AND time < 1020s", "time >= 998s AND time < 1000w"),
+                ("DESC", "time >= 990s AND time < 1012s", "time >= -1000w AND time < 1012s"),
+            ] {
+                let query = |range: &str, page: &str| {
+                    let rest = format!("GROUP BY time(1s) fill({fill}) ORDER BY time {order} {page}");
+                    values_within_a_mebibyte(&source, &format!("SELECT {call} FROM m WHERE {range} {rest}"))
+                };
+                let all = query(short, "").expect("a short range");
+                let expected: Vec<Cell> = all.into_iter().skip(1).take(2).collect();
+                assert_eq!(query(long, "LIMIT 2 OFFSET 1"), Ok(expected), "{call} fill({fill}) {order}");
+            }
+        }
+    }
+}
+
+#[test]
+fn windows_without_values_cost_a_transformation_nothing() {
+    let source = source("m v=1 1000\nm v=4 1001", "");
+    let rest = "FROM m WHERE time > -1000w AND time < 1000w GROUP BY time(1s)";
+    for page in ["", "fill(linear)", "fill(previous) LIMIT 1"] {
+        let query = format!("SELECT difference(mean(v)) {rest} {page}");
+        assert_eq!(values_within_a_mebibyte(&source, &query), Ok(vec![Cell::Float(3.0)]), "{query}");
+    }
+    let unlimited = values_within_a_mebibyte(&source, &format!("SELECT difference(mean(v)) {rest} fill(0)"));
+    assert!(matches!(unlimited, Err(QueryError::Memory { .. })), "{unlimited:?}");
+}
+
+#[test]
+fn limit_ends_the_scan_behind_transformations_of_fields() {
+    let lines: String = (0..20_000).map(|at| format!("m v={at},w={at} {at}\n")).collect();
+    let source = source(&lines, "");
+    for calls in ["difference(v)", "difference(v), cumulative_sum(w)"] {
+        let query = format!("SELECT {calls} FROM m LIMIT 2 OFFSET 1");
+        let (pieces, read) = pieces(&source, &query);
+        assert_eq!(pieces.iter().flat_map(|(_, _, values)| values).filter(|value| *value == "1").count(), 2);
+        assert!(read < 10_000, "{query}: {read} points were read");
+    }
+}

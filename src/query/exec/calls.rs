@@ -12,7 +12,7 @@ use crate::influxql::ast::Fill;
 
 use crate::query::control::Control;
 use crate::query::error::Result;
-use crate::query::functions::fill;
+use crate::query::functions::fill::{self, Filler};
 use crate::query::functions::holt_winters::{HoltWinters, forecast};
 use crate::query::functions::reduce::{Reduce, Reducer, spread};
 use crate::query::functions::transform::Transformer;
@@ -123,6 +123,11 @@ impl<'a> CallState<'a> {
         }
     }
 
+    /// Returns whether the call has `count` results that later rows cannot change.
+    pub fn has_results(&self, count: u64) -> bool {
+        matches!(&self.stage, Stage::Transform { transformer, .. } if transformer.out.times.len() as u64 >= count)
+    }
+
     pub fn bytes(&self) -> u64 {
         match &self.stage {
             Stage::Reduce { reducers, .. } => reducers.values().map(Reducer::bytes).sum(),
@@ -174,25 +179,59 @@ impl<'a> CallState<'a> {
         'a: 'c,
     {
         Box::pin(async move {
-            let Self { plan, ascending, stage } = self;
-            let (mut points, holes) =
-                finish_stage(stage, plan, ascending, buckets_max, ending, control).await?;
-            if let CallNode::Reduce { fill, windows, .. } = &plan.node {
-                let windows = (fills && fill.is_some()).then_some(windows);
-                if ending.has_company && !ending.is_inner {
-                    ending.put_off(&points.times, &holes, windows, ascending);
-                } else if let Some(row) = ending.row(&points.times, &holes, windows, ascending) {
-                    points.keep(0..row);
+            let (plan, ascending) = (self.plan, self.ascending);
+            let points = self.finish_unfilled(fills, rows_wanted, buckets_max, ending, control).await?;
+            match &plan.node {
+                CallNode::Reduce { fill: Some(fill), windows, .. } if fills => {
+                    let mut filler =
+                        Filler::new(points, *fill, *windows, ascending, buckets_max, rows_wanted)?;
+                    filler.next(rows_wanted, control).await
                 }
+                _ => Ok(points),
             }
-            if let CallNode::Reduce { fill: Some(wanted), windows, .. } = &plan.node
-                && fills
-            {
-                points = fill::fill(points, *wanted, windows, ascending, buckets_max, rows_wanted, control)
-                    .await?;
-            }
-            Ok(points)
         })
+    }
+
+    /// Ends the series of a call that is the argument of another call, which needs `rows_wanted` results.
+    async fn finish_argument(
+        self,
+        rows_wanted: u64,
+        buckets_max: u64,
+        ending: &mut Ending,
+        control: &Control,
+    ) -> Result<Filler> {
+        let (plan, ascending) = (self.plan, self.ascending);
+        ending.is_inner = true;
+        let points = Box::pin(self.finish_unfilled(true, u64::MAX, buckets_max, ending, control)).await?;
+        match &plan.node {
+            CallNode::Reduce { fill: Some(fill), windows, .. } => {
+                Filler::without_nulls(points, *fill, *windows, ascending, buckets_max, rows_wanted)
+            }
+            _ => Ok(Filler::unfilled(points)),
+        }
+    }
+
+    /// Returns the call's results before its own fill. `fills` says whether that fill follows.
+    async fn finish_unfilled(
+        self,
+        fills: bool,
+        rows_wanted: u64,
+        buckets_max: u64,
+        ending: &mut Ending,
+        control: &Control,
+    ) -> Result<Points> {
+        let Self { plan, ascending, stage } = self;
+        let (mut points, holes) =
+            finish_stage(stage, plan, ascending, rows_wanted, buckets_max, ending, control).await?;
+        if let CallNode::Reduce { fill, windows, .. } = &plan.node {
+            let windows = (fills && fill.is_some()).then_some(windows);
+            if ending.has_company && !ending.is_inner {
+                ending.put_off(&points.times, &holes, windows, ascending);
+            } else if let Some(row) = ending.row(&points.times, &holes, windows, ascending) {
+                points.keep(0..row);
+            }
+        }
+        Ok(points)
     }
 }
 
@@ -395,6 +434,7 @@ async fn finish_stage(
     stage: Stage<'_>,
     plan: &CallPlan,
     ascending: bool,
+    rows_wanted: u64,
     buckets_max: u64,
     ending: &mut Ending,
     control: &Control,
@@ -446,14 +486,14 @@ async fn finish_stage(
         }
         Stage::HoltWinters { .. } => Points::empty(FieldType::Float, &[]),
         Stage::Nested(inner, outer) => {
-            ending.is_inner = true;
-            let points = inner.finish(true, u64::MAX, buckets_max, ending, control).await?;
+            if let Stage::Transform { transformer, .. } = *outer {
+                let points =
+                    transform_call(*inner, transformer, rows_wanted, buckets_max, ending, control).await?;
+                return Ok((points, Vec::new()));
+            }
+            let mut argument = inner.finish_argument(u64::MAX, buckets_max, ending, control).await?;
+            let points = argument.next(u64::MAX, control).await?;
             match *outer {
-                Stage::Transform { mut transformer, .. } => {
-                    in_steps(&points, control, |times, values| transformer.push(times, values)).await?;
-                    transformer.finish();
-                    transformer.out
-                }
                 Stage::HoltWinters { wanted } => {
                     let mut times = Vec::new();
                     let mut values = Vec::new();
@@ -480,12 +520,54 @@ async fn finish_stage(
                     reducer.out
                 }
                 other => {
-                    Box::pin(finish_stage(other, plan, ascending, buckets_max, ending, control)).await?.0
+                    let other =
+                        finish_stage(other, plan, ascending, rows_wanted, buckets_max, ending, control);
+                    Box::pin(other).await?.0
                 }
             }
         }
     };
     Ok((points, Vec::new()))
+}
+
+/// Passes the results of `argument` through `outermost`, and stops when that has produced `rows_wanted` rows.
+/// Transformations that are nested directly form one pipeline, so the limit reaches the innermost fill.
+async fn transform_call(
+    mut argument: CallState<'_>,
+    mut outermost: Transformer,
+    rows_wanted: u64,
+    buckets_max: u64,
+    ending: &mut Ending,
+    control: &Control,
+) -> Result<Points> {
+    // Innermost first.
+    let mut pipeline = Vec::new();
+    while let Stage::Nested(inner, outer) = argument.stage {
+        let Stage::Transform { transformer, .. } = *outer else {
+            argument.stage = Stage::Nested(inner, outer);
+            break;
+        };
+        pipeline.insert(0, transformer);
+        argument = *inner;
+    }
+    let mut windows = argument.finish_argument(rows_wanted, buckets_max, ending, control).await?;
+    while let missing @ 1.. = rows_wanted.saturating_sub(outermost.out.times.len() as u64) {
+        let mut points = windows.next(missing.min(STEP_POINTS as u64), control).await?;
+        let is_end = points.times.is_empty();
+        for transformer in &mut pipeline {
+            in_steps(&points, control, |times, values| transformer.push(times, values)).await?;
+            if is_end {
+                transformer.finish();
+            }
+            points = transformer.out.drain();
+        }
+        in_steps(&points, control, |times, values| outermost.push(times, values)).await?;
+        if is_end {
+            outermost.finish();
+            break;
+        }
+    }
+    Ok(outermost.out)
 }
 
 /// The points of a function from the cores' partials.

@@ -197,9 +197,10 @@ impl<'a, D: DataSource> Lanes<'a, D> {
         Self { plan, source, control: control.clone(), seed, lanes: Vec::new() }
     }
 
-    /// Whether another source may have rows of the series at hand.
-    pub fn is_interleaved(&self) -> bool {
-        self.lanes.iter().any(|lane| lane.legs.is_interleaved())
+    /// Returns whether [`leave`](Self::leave) would drop only the source of the last batch. Of several lanes, one
+    /// may already be reading the next source.
+    pub fn can_leave(&self) -> bool {
+        matches!(self.lanes.as_slice(), [lane] if !lane.legs.is_interleaved())
     }
 
     /// Gives up the sources at hand: no more of their rows are wanted.

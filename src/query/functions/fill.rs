@@ -9,8 +9,7 @@ use crate::influxql::ast::Fill;
 use crate::query::control::Control;
 use crate::query::error::{QueryError, Result};
 use crate::query::functions::Points;
-use crate::query::window::MIN_TIME;
-use crate::query::window::Windows;
+use crate::query::window::{MAX_TIME, MIN_TIME, Windows};
 
 /// A number as a value of a column's type; strings and booleans have none.
 pub fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
@@ -39,85 +38,154 @@ const STEP_ROWS: u64 = 1024;
 /// Nanoseconds, about, that a row takes.
 const ROW_NS: u64 = 30;
 
-/// Fills one series' points. `buckets_max`: most windows; 0 is no limit. `rows_wanted`: nobody asks for more.
-pub async fn fill(
+/// Produces the filled windows of one series on demand, so that a consumer with a limit stops the work early.
+pub struct Filler {
     points: Points,
     fill: Fill,
-    windows: &Windows,
+    windows: Windows,
     ascending: bool,
+    /// Most windows that may be added; 0 is no limit.
     buckets_max: u64,
-    rows_wanted: u64,
-    control: &Control,
-) -> Result<Points> {
-    let (Some(interval), Some(&first)) = (windows.interval, points.times.first()) else { return Ok(points) };
-    let every = interval.every;
-    let (from, to) = if ascending { (windows.start, windows.end) } else { (windows.end, windows.start) };
-    let (begin, end) = (windows.start_of(from), windows.start_of(to));
-    let unbounded_begin = ascending && begin <= MIN_TIME;
-    let unbounded_end = !ascending && end <= MIN_TIME;
-    let mut expected = if unbounded_begin { windows.start_of(first) } else { begin };
-    // All windows present, in the usual case of dense data.
-    if !unbounded_end && windows.zone.is_none() {
-        let count = (end as i128 - expected as i128).unsigned_abs() / every as u128 + 1;
-        if buckets_max > 0 && count.min(rows_wanted.into()) > u128::from(buckets_max) {
-            return Err(QueryError::BucketsMax {
-                wanted: u64::try_from(count).unwrap_or(u64::MAX),
-                max: buckets_max,
-            });
-        }
-        if count == points.times.len() as u128 && first == expected && points.times.last() == Some(&end) {
-            return Ok(points);
+    /// The length of a window in ns; `None` if `points` need no filling.
+    every: Option<i64>,
+    /// The start of the next window, and the offset of the time zone there.
+    expected: i64,
+    offset: i64,
+    /// The start of the last window.
+    end: i64,
+    /// The next row of `points`.
+    row: usize,
+    /// The number of windows added so far.
+    made: u64,
+}
+
+impl Filler {
+    /// Returns a filler that adds no windows.
+    pub fn unfilled(points: Points) -> Self {
+        let windows = Windows { interval: None, zone: None, start: MIN_TIME, end: MAX_TIME };
+        Self {
+            points,
+            fill: Fill::None,
+            windows,
+            ascending: true,
+            buckets_max: 0,
+            every: None,
+            expected: 0,
+            offset: 0,
+            end: 0,
+            row: 0,
+            made: 0,
         }
     }
-    let field_type = points.values.field_type();
-    let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
-    let mut out = Points::empty(field_type, &aux);
-    let mut offset = windows.zone_offset(expected);
-    // The last point put out that was there, for `previous` and `linear`.
-    let mut previous: Option<(i64, Option<Value>)> = None;
-    let mut made: u64 = 0;
-    let mut row = 0;
-    let mut rows = 0;
-    loop {
-        rows += 1;
-        if rows % STEP_ROWS == 0 {
-            control.spent(STEP_ROWS * ROW_NS).await?;
+
+    /// Fails if the range and `rows_wanted`, the number of rows that the consumer needs, both exceed `buckets_max`.
+    pub fn new(
+        points: Points,
+        fill: Fill,
+        windows: Windows,
+        ascending: bool,
+        buckets_max: u64,
+        rows_wanted: u64,
+    ) -> Result<Self> {
+        let mut filler = Self { fill, windows, ascending, buckets_max, ..Self::unfilled(points) };
+        let times = &filler.points.times;
+        let (Some(interval), Some(&first)) = (windows.interval, times.first()) else { return Ok(filler) };
+        if fill == Fill::None {
+            return Ok(filler);
         }
-        let next = points.times.get(row).copied();
-        let inside = if ascending { expected <= end } else { expected >= end && !unbounded_end };
-        if next.is_none() && !inside || rows > rows_wanted {
-            break;
-        }
-        let here = match next {
-            Some(time) if ascending => time <= expected,
-            Some(time) => time >= expected,
-            None => false,
-        };
-        if here {
-            out.push_row(points.times[row], &points.values, &points.aux, row);
-            previous = Some((points.times[row], points.values.get(row)));
-            row += 1;
-        } else {
-            made += 1;
-            if buckets_max > 0 && made > buckets_max {
-                return Err(QueryError::BucketsMax { wanted: made, max: buckets_max });
+        let (from, to) = if ascending { (windows.start, windows.end) } else { (windows.end, windows.start) };
+        let (begin, end) = (windows.start_of(from), windows.start_of(to));
+        let unbounded_begin = ascending && begin <= MIN_TIME;
+        let unbounded_end = !ascending && end <= MIN_TIME;
+        let expected = if unbounded_begin { windows.start_of(first) } else { begin };
+        if !unbounded_end && windows.zone.is_none() {
+            let count = (end as i128 - expected as i128).unsigned_abs() / interval.every as u128 + 1;
+            if buckets_max > 0 && count.min(rows_wanted.into()) > u128::from(buckets_max) {
+                return Err(QueryError::BucketsMax {
+                    wanted: u64::try_from(count).unwrap_or(u64::MAX),
+                    max: buckets_max,
+                });
             }
-            let value = match fill {
-                Fill::Null | Fill::None => None,
-                Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(fill, field_type),
-                Fill::Previous => previous.as_ref().and_then(|(_, value)| value.clone()),
-                Fill::Linear => match (&previous, next) {
-                    (Some((before, Some(left))), Some(after)) => points.values.get(row).and_then(|right| {
-                        between(expected / every, (before / every, left), (after / every, &right))
-                    }),
-                    _ => None,
-                },
-            };
-            out.push(expected, value);
+            // All windows present, in the usual case of dense data.
+            if count == times.len() as u128 && first == expected && times.last() == Some(&end) {
+                return Ok(filler);
+            }
         }
-        windows.step(&mut expected, &mut offset, ascending);
+        (filler.every, filler.end) = (Some(interval.every), end);
+        (filler.expected, filler.offset) = (expected, windows.zone_offset(expected));
+        Ok(filler)
     }
-    Ok(out)
+
+    /// As [`new`](Self::new), for a consumer that ignores nulls. Omits the windows that the fill would leave null,
+    /// which may span years.
+    pub fn without_nulls(
+        points: Points,
+        mut fill: Fill,
+        mut windows: Windows,
+        ascending: bool,
+        buckets_max: u64,
+        rows_wanted: u64,
+    ) -> Result<Self> {
+        if let (Some(&first), Some(&last)) = (points.times.first(), points.times.last()) {
+            let (from, to) = match ascending {
+                true => (&mut windows.start, &mut windows.end),
+                false => (&mut windows.end, &mut windows.start),
+            };
+            match fill {
+                Fill::Null => fill = Fill::None,
+                Fill::Previous => *from = first,
+                Fill::Linear => (*from, *to) = (first, last),
+                Fill::None | Fill::Integer(_) | Fill::Number(_) => {}
+            }
+        }
+        Self::new(points, fill, windows, ascending, buckets_max, rows_wanted)
+    }
+
+    /// Returns the next `count` rows, or all points at once if they need no filling. Returns no rows at the end.
+    pub async fn next(&mut self, count: u64, control: &Control) -> Result<Points> {
+        let Some(every) = self.every else { return Ok(self.points.drain()) };
+        let points = &self.points;
+        let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
+        let mut out = Points::empty(points.values.field_type(), &aux);
+        for rows in 1..=count {
+            if rows % STEP_ROWS == 0 {
+                control.spent(STEP_ROWS * ROW_NS).await?;
+            }
+            let (expected, end) = (self.expected, self.end);
+            let inside = if self.ascending { expected <= end } else { expected >= end && end > MIN_TIME };
+            match points.times.get(self.row) {
+                None if !inside => break,
+                Some(&time) if if self.ascending { time <= expected } else { time >= expected } => {
+                    out.push_row(time, &points.values, &points.aux, self.row);
+                    self.row += 1;
+                }
+                _ => {
+                    self.made += 1;
+                    if self.buckets_max > 0 && self.made > self.buckets_max {
+                        return Err(QueryError::BucketsMax { wanted: self.made, max: self.buckets_max });
+                    }
+                    out.push(expected, self.missing_value(every));
+                }
+            }
+            self.windows.step(&mut self.expected, &mut self.offset, self.ascending);
+        }
+        Ok(out)
+    }
+
+    /// Returns the value of the next window, which has no point.
+    fn missing_value(&self, every: i64) -> Option<Value> {
+        let Points { times, values, .. } = &self.points;
+        match self.fill {
+            Fill::Null | Fill::None => None,
+            Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(self.fill, values.field_type()),
+            Fill::Previous => values.get(self.row.checked_sub(1)?),
+            Fill::Linear => {
+                let before = self.row.checked_sub(1)?;
+                let right = (times.get(self.row)? / every, &values.get(self.row)?);
+                between(self.expected / every, (times[before] / every, &values.get(before)?), right)
+            }
+        }
+    }
 }
 
 /// The value at `at` on the line between two points; integers are cut. Strings and booleans have no line.
