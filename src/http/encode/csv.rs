@@ -50,7 +50,7 @@ impl CsvEncoder {
             self.columns = Some(series.columns.clone());
         }
         let mut tags = Vec::new();
-        for (key, value) in &series.tags {
+        for (key, value) in series.tags.iter().filter(|(_, value)| !value.is_empty()) {
             if !tags.is_empty() {
                 tags.push(b',');
             }

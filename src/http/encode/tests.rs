@@ -380,3 +380,19 @@ fn first_rows_keep_what_a_series_is() {
     );
     assert_eq!(listed().first_rows(1).rows(), 1);
 }
+
+#[test]
+fn csv_omits_tags_without_a_value() {
+    for (values, expected) in [(["", ""], "m,,1"), (["", "y"], "m,b=y,1"), (["x", ""], "m,a=x,1")] {
+        let tags =
+            ["a", "b"].into_iter().zip(values).map(|(key, value)| (key.into(), value.into())).collect();
+        let series = Series { tags, ..Series::from_rows(b"m", &["v"], vec![vec![Cell::Integer(1)]]) };
+        let csv = encoded(Options { format: Format::Csv, ..Options::default() }, |encoder| {
+            encoder.begin_statement(0);
+            encoder.series(&series);
+            encoder.end_statement(None);
+            encoder.finish();
+        });
+        assert_eq!(String::from_utf8_lossy(&csv), format!("name,tags,v\n{expected}\n"));
+    }
+}
