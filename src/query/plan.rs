@@ -16,6 +16,7 @@ pub mod partials;
 pub mod prune;
 pub mod rewrite;
 pub mod stand_ins;
+pub mod time_literal;
 pub mod types;
 pub mod where_clause;
 

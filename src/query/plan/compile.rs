@@ -9,6 +9,7 @@ use crate::influxql::ast::{BinaryOp, Call, Expr, Field, Fill, Measurement, Selec
 
 use super::columns::text;
 use super::condition::{self, Bounds, Clock, go_type, reduce};
+use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
 use crate::query::error::{QueryError, Result};
 use crate::query::window::{Interval, MAX_TIME, MIN_TIME};
@@ -662,9 +663,7 @@ fn window_offset(offset: &Expr, every: i64, clock: Clock) -> Result<i64> {
             }
             clock.now.rem_euclid(every)
         }
-        Expr::String(text) if condition::is_time_literal(text) => {
-            condition::time_literal(text, clock.zone)?.rem_euclid(every)
-        }
+        Expr::String(text) if is_time_literal(text) => time_literal(text, clock.zone)?.rem_euclid(every),
         _ => return fail("time dimension offset must be duration or now()"),
     })
 }

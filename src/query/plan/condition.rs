@@ -2,14 +2,12 @@
 //!
 //! Time comparisons are always intersected, wherever they stand: there is no such thing as OR with time.
 
-use chrono::{NaiveDate, NaiveDateTime};
-
 use crate::influxql::ast::{BinaryOp, Call, Expr};
 
 use super::columns::text;
+use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
 use crate::query::error::{QueryError, Result};
-use crate::query::window::{MAX_TIME, MIN_TIME};
 use crate::time_zone::Zone;
 
 /// Bounds found in a condition, both inclusive; `None` where there is none.
@@ -186,70 +184,8 @@ pub fn validate(condition: &Expr) -> Result<()> {
     }
 }
 
-/// Whether a text looks like a date, or a date and a time.
-pub fn is_time_literal(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    bytes.len() >= 10
-        && bytes[..10].iter().enumerate().all(|(at, byte)| match at {
-            4 | 7 => *byte == b'-',
-            _ => byte.is_ascii_digit(),
-        })
-}
-
-/// Whether a text is a date, a blank, and a time without a zone, the hour of one digit or two.
-fn is_date_and_time(text: &str) -> bool {
-    let is_number = |part: &str, least: usize, most: usize| {
-        (least..=most).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit())
-    };
-    let Some((date, time)) = text.split_once(' ') else { return false };
-    let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
-    let mut parts = time.splitn(3, ':');
-    let mut is_part = |least| parts.next().is_some_and(|part| is_number(part, least, 2));
-    date.len() == 10
-        && is_time_literal(date)
-        && is_part(1)
-        && is_part(2)
-        && is_part(2)
-        && is_number(fraction, 1, usize::MAX)
-}
-
 fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
     time_literal(text, zone).map(Expr::Time)
-}
-
-/// Nanoseconds of a time literal. A text with no zone of its own is in `zone`, else in UTC.
-pub fn time_literal(text: &str, zone: Option<Zone>) -> Result<i64> {
-    let invalid = || QueryError::statement("invalid timestamp string");
-    let local = if text.len() == 10 {
-        NaiveDate::parse_from_str(text, "%Y-%m-%d").ok().and_then(|date| date.and_hms_opt(0, 0, 0))
-    } else if is_date_and_time(text) {
-        NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S%.f").ok()
-    } else {
-        let time = chrono::DateTime::parse_from_rfc3339(text).map_err(|_| invalid())?;
-        if text.as_bytes().get(10) != Some(&b'T') {
-            return Err(invalid());
-        }
-        return nanos(time.naive_utc(), text);
-    };
-    let local = local.ok_or_else(invalid)?;
-    let utc = match zone {
-        None => local,
-        Some(zone) => zone.to_utc(local),
-    };
-    nanos(utc, text)
-}
-
-fn nanos(utc: NaiveDateTime, _text: &str) -> Result<i64> {
-    let utc = utc.and_utc();
-    let text = || utc.format("%Y-%m-%dT%H:%M:%SZ");
-    let value = utc.timestamp() as i128 * 1_000_000_000 + utc.timestamp_subsec_nanos() as i128;
-    if value > MAX_TIME as i128 {
-        return Err(QueryError::statement(format!("time {} overflows time literal", text())));
-    }
-    if value < MIN_TIME as i128 + 1 {
-        return Err(QueryError::statement(format!("time {} underflows time literal", text())));
-    }
-    Ok(value as i64)
 }
 
 /// Folds what is constant; `now()` when there is a clock.
@@ -388,32 +324,8 @@ fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<O
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-    use regex::Regex;
-
     use super::*;
     use crate::influxql::parse_expr;
-
-    #[test]
-    fn a_time_literal_is_a_date_a_date_and_a_time_or_a_full_timestamp() {
-        let day = 1_451_606_400_000_000_000;
-        for (text, wanted) in [
-            ("2016-01-01", Some(day)),
-            ("2016-01-01 00:00:01", Some(day + 1_000_000_000)),
-            ("2016-01-01 1:00:00", Some(day + 3_600_000_000_000)),
-            ("2016-01-01 00:00:00.5", Some(day + 500_000_000)),
-            ("2016-01-01T00:00:00Z", Some(day)),
-            ("2016-01-01T02:00:00.000000001+02:00", Some(day + 1)),
-            ("2016-01-01 00:00:00Z", None),
-            ("2016-01-01 00:00:00.", None),
-            ("2016-01-01 00:00", None),
-            ("2016-01-01 24:00:00", None),
-            ("2016-13-01", None),
-            ("2016-1-01 00:00:00", None),
-        ] {
-            assert_eq!(time_literal(text, None).ok(), wanted, "{text}");
-        }
-    }
 
     #[test]
     fn a_condition_of_comparisons_with_literals_alone_is_known_to_stay_as_it_is() {
@@ -440,16 +352,6 @@ mod tests {
                     "{text}"
                 );
             }
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn a_date_and_a_time_are_told_as_a_regular_expression_would(
-            text in "[0-9]{3,4}-[0-9]{2}-[0-9]{2}[ T]{1,2}[0-9]{0,3}:[0-9:]{1,3}:?[0-9]{1,3}[.]{0,2}[0-9]{0,3}[ Zé]?",
-        ) {
-            let pattern = Regex::new(r"^[0-9]{4}-[0-9]{2}-[0-9]{2} [0-9]{1,2}:[0-9]{2}:[0-9]{2}(\.[0-9]+)?$");
-            prop_assert_eq!(is_date_and_time(&text), pattern.expect("a pattern").is_match(&text), "{}", text);
         }
     }
 }
