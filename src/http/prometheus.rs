@@ -144,12 +144,13 @@ impl Http {
         };
         let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
         let (statement, names) = select(query, database, policy).map_err(ApiError::bad_request)?;
+        let asked = Asked { database: database.to_owned(), user, ..Asked::default() };
+        let statement = asked.resolve(statement);
         if self.config.http.auth_enabled {
             let data = self.cores.view().current();
-            privilege::authorize(std::slice::from_ref(&statement), database, user.as_ref(), &data)
+            privilege::authorize(std::slice::from_ref(&statement), asked.user.as_ref(), &data)
                 .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
         }
-        let asked = Asked { database: database.to_owned(), user, ..Asked::default() };
         let mut sink = SeriesSink { names, room: self.bodies.empty(), series: Vec::new() };
         self.executor
             .execute(&statement, &asked, &mut sink)

@@ -21,7 +21,7 @@ use super::parameters::Safeguard;
 use super::{Head, Http, Parameters, reply};
 use crate::cores::counters;
 use crate::error::ApiError;
-use crate::influxql::{Parameter, Query, Statement, parse_query};
+use crate::influxql::{Parameter, Query, ResolvedStatement, parse_query};
 use crate::query::error::{QueryError, Result as QueryResult};
 use crate::query::result::{ResultSink, Series, Unseen};
 use crate::runtime::{Priority, Runtime};
@@ -99,11 +99,6 @@ impl Http {
         let is_long = text.len() > PARSED_HERE_MAX;
         let query = self.parsed(text, bound).await?;
         let database = parameters.get("db").to_owned();
-        if self.config.http.auth_enabled {
-            let data = self.cores.view().current();
-            privilege::authorize(&query.statements, &database, user.as_ref(), &data)
-                .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
-        }
         self.authorize_changes(head, &parameters, user.as_ref(), &query.statements)?;
         let asked = Asked {
             database,
@@ -112,14 +107,19 @@ impl Http {
             read_only: head.parts.method == Method::GET,
             since_ns: Some(self.cores.runtime().monotonic_ns()),
         };
+        let statements = self.resolved(query, &asked, is_long).await?;
+        if self.config.http.auth_enabled {
+            privilege::authorize(&statements, asked.user.as_ref(), &self.cores.view().current())
+                .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
+        }
         if parameters.is_true("async") {
             let executor = self.executor.clone();
             let runtime = self.cores.runtime();
-            runtime.spawn(Priority::Query, run_unseen(runtime.clone(), executor, query.statements, asked));
+            runtime.spawn(Priority::Query, run_unseen(runtime.clone(), executor, statements, asked));
             return Ok(reply::no_content());
         }
         let options = self.options(head, &parameters)?;
-        self.stream(query.statements, is_long, asked, options, cancellation).await
+        self.stream(statements, is_long, asked, options, cancellation).await
     }
 
     /// A long text is read by the helper thread: it would hold this core's writes up for milliseconds.
@@ -132,6 +132,22 @@ impl Http {
             parsed.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))?
         };
         parsed.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
+    }
+
+    /// Resolves the statements of a query. That copies them, so the helper thread does it for a long query.
+    async fn resolved(
+        &self,
+        query: Query,
+        asked: &Asked,
+        is_long: bool,
+    ) -> Result<Vec<ResolvedStatement>, ApiError> {
+        let resolve = |asked: &Asked| query.statements.into_iter().map(|one| asked.resolve(one)).collect();
+        if !is_long {
+            return Ok(resolve(asked));
+        }
+        let asked = asked.clone();
+        let resolved = self.cores.runtime().offload(move || resolve(&asked)).await;
+        resolved.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))
     }
 
     fn options(&self, head: &Head, parameters: &Parameters) -> Result<Options, ApiError> {
@@ -150,7 +166,7 @@ impl Http {
     /// Starts the statements and waits for the first bytes.
     async fn stream(
         self: &Rc<Self>,
-        statements: Vec<Statement>,
+        statements: Vec<ResolvedStatement>,
         is_long: bool,
         asked: Asked,
         options: Options,
@@ -298,13 +314,13 @@ fn bound_value(value: serde_json::Value) -> Result<Parameter, String> {
 
 async fn run_statements(
     executor: &Executor,
-    statements: &[Statement],
+    statements: &[ResolvedStatement],
     asked: &Asked,
     mut sink: EncodeSink,
     cancellation: Cancellation,
 ) {
     let mut is_failed = false;
-    let changes_end = statements.iter().rposition(is_change).map_or(0, |last| last + 1);
+    let changes_end = statements.iter().rposition(|one| is_change(one.statement())).map_or(0, |last| last + 1);
     for (id, statement) in statements.iter().enumerate() {
         if id == changes_end {
             cancellation.allow();
@@ -342,7 +358,7 @@ async fn run_statements(
 }
 
 /// `async=true`: errors are only logged.
-async fn run_unseen(runtime: Runtime, executor: Executor, statements: Vec<Statement>, asked: Asked) {
+async fn run_unseen(runtime: Runtime, executor: Executor, statements: Vec<ResolvedStatement>, asked: Asked) {
     for (id, statement) in statements.iter().enumerate() {
         if id == SHORT_STATEMENTS_MAX {
             runtime.count_as_long().await;

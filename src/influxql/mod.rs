@@ -2,7 +2,7 @@
 //!
 //! Text goes through [`scanner`] (characters to tokens) and [`parser`] (tokens to the tree of [`ast`]); [`display`]
 //! writes the tree as text again. [`regex`] is what regular expressions mean, [`redact`] keeps passwords out of logs,
-//! [`spans`] tells an editor what each piece of a text is.
+//! [`spans`] tells an editor what each piece of a text is. [`resolve`] applies a request's default names.
 
 pub mod ast;
 pub mod display;
@@ -13,6 +13,7 @@ mod parameter;
 mod parser;
 mod redact;
 pub mod regex;
+mod resolve;
 mod scanner;
 pub mod spans;
 mod token;
@@ -27,6 +28,7 @@ pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
 pub use parser::{parse_expr, parse_query, parse_statement};
 pub use redact::redact_passwords;
+pub use resolve::ResolvedStatement;
 
 /// For fuzzing: any text is parsed or refused, and what is parsed is written as text that parses to the same.
 pub fn fuzz(text: &str) {

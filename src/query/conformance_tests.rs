@@ -9,9 +9,9 @@ use serde_json::Value as Json;
 use tidemark_engine::model::{Value, series_key};
 
 use super::source::memory::MemorySource;
-use super::{Context, Control, DataSource, Defaults, Limits, result::Collected, select};
+use super::{Context, Control, DataSource, Limits, result::Collected, select};
 use crate::http::encode::{Encoder, Epoch, Options};
-use crate::influxql::{Statement, parse_query};
+use crate::influxql::{ResolvedStatement, Statement, parse_query, parse_statement};
 
 const NOW: i64 = 1_700_000_000_000_000_000;
 
@@ -48,6 +48,12 @@ pub fn write(source: &mut MemorySource, database: &str, retention_policy: &str, 
     }
 }
 
+/// Parses a statement and resolves it for a request on the database `db`.
+pub fn resolved(text: &str) -> Statement {
+    let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+    ResolvedStatement::new(statement, "db", "").statement().clone()
+}
+
 fn parameter<'a>(entry: &'a Json, name: &str) -> &'a str {
     entry["params"][name][0].as_str().unwrap_or_default()
 }
@@ -74,18 +80,13 @@ pub fn answer(source: &MemorySource, statements: &[Statement], entry: &Json) -> 
         ..Options::default()
     });
     for (id, statement) in statements.iter().enumerate() {
-        let Statement::Select(statement) = statement else { return None };
+        let resolved =
+            ResolvedStatement::new(statement.clone(), parameter(entry, "db"), parameter(entry, "rp"));
+        let Statement::Select(statement) = resolved.statement() else { return None };
         if statement.target.is_some() {
             return None;
         }
-        let context = Context {
-            defaults: Defaults {
-                database: parameter(entry, "db").to_string(),
-                retention_policy: parameter(entry, "rp").to_string(),
-            },
-            now: NOW,
-            control: Control::new(Limits::default()),
-        };
+        let context = Context { now: NOW, control: Control::new(Limits::default()) };
         let mut collected = Collected::default();
         let outcome = futures_lite::future::block_on(select(source, statement, &context, &mut collected));
         encoder.begin_statement(id as u64);

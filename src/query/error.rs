@@ -40,6 +40,11 @@ impl QueryError {
         Self::Statement(shortened(text.into()))
     }
 
+    /// Neither the statement nor its request names a database.
+    pub fn database_required() -> Self {
+        Self::statement("database name required")
+    }
+
     /// Whether it names a database, a policy or a user that is not known here.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Statement(text) if text.contains(" not found"))

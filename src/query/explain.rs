@@ -208,12 +208,11 @@ mod tests {
 
     use super::*;
     use crate::influxql::ast::Statement;
-    use crate::influxql::parse_statement;
-    use crate::query::conformance_tests::write;
+    use crate::query::Limits;
+    use crate::query::conformance_tests::{resolved, write};
     use crate::query::control::Control;
     use crate::query::result::{Cells, Collected};
     use crate::query::source::memory::MemorySource;
-    use crate::query::{Defaults, Limits};
 
     const LINES: &str = "m,h=a v=1,s=\"x\" 10\nm,h=a v=2 20\nm,h=b v=3,i=7i 30\nn,h=b v=4 10";
 
@@ -223,12 +222,8 @@ mod tests {
         source.create_database("db");
         write(&mut source, "db", "", 1, LINES);
         source.files = ScanCost { files: 2, blocks: 30, block_bytes: 400 << 20, ..ScanCost::default() };
-        let Ok(Statement::Explain(explained)) = parse_statement(statement) else { panic!("{statement}") };
-        let context = Context {
-            defaults: Defaults { database: "db".to_owned(), retention_policy: String::new() },
-            now: 1_000,
-            control: Control::new(Limits::default()),
-        };
+        let Statement::Explain(explained) = resolved(statement) else { panic!("{statement}") };
+        let context = Context { now: 1_000, control: Control::new(Limits::default()) };
         let (time, mut sink) = (Counter::new(0), Collected::default());
         let clock = || time.replace(2 * time.get() + 1_000);
         block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("an answer");

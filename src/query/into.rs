@@ -52,7 +52,7 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     let Some(target) = &statement.target else {
         return Err(QueryError::statement("invalid measurement"));
     };
-    let place = place_of(source, &context.defaults, &target.measurement)?;
+    let place = place_of(source, &target.measurement)?;
     let (plan, _) = prepare(source, statement, context).await?;
     let mut stream = SelectStream::new(&plan, source, context.control.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
@@ -98,11 +98,11 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
-    use crate::influxql::{Statement, parse_statement};
-    use crate::query::conformance_tests::write;
+    use crate::influxql::Statement;
+    use crate::query::conformance_tests::{resolved, write};
     use crate::query::result::Collected;
     use crate::query::source::memory::MemorySource;
-    use crate::query::{Control, Defaults, Limits};
+    use crate::query::{Control, Limits};
 
     /// Keeps points as texts.
     #[derive(Default)]
@@ -148,14 +148,10 @@ mod tests {
                 "k,dc=x,host=a bottom=1 10|k,dc=y,host=a bottom=7 20",
             ),
         ] {
-            let Ok(Statement::Select(select)) = parse_statement(&format!("SELECT {query}")) else {
+            let Statement::Select(select) = resolved(&format!("SELECT {query}")) else {
                 panic!("no SELECT: {query}");
             };
-            let context = Context {
-                defaults: Defaults { database: "db".into(), ..Defaults::default() },
-                control: Control::new(Limits::default()),
-                now: 100,
-            };
+            let context = Context { control: Control::new(Limits::default()), now: 100 };
             let (mut kept, mut answer) = (Kept::default(), Collected::default());
             block_on(select_into(&source, &select, &context, &mut kept, &mut answer)).expect("an answer");
             let shown = kept.0.join("|").replace("Float(", "").replace(".0)", "");

@@ -26,7 +26,6 @@ pub mod window;
 
 pub use control::{Control, End, Limits};
 pub use error::QueryError;
-pub use plan::rewrite::Defaults;
 pub use result::{Cell, Cells, ResultSink, Series};
 pub use select::{Context, select};
 pub use source::{ChunkStream, DataSource, Place};

@@ -12,7 +12,7 @@ use super::error::{QueryError, Result};
 use super::exec::SelectStream;
 use super::plan::compile::compile;
 use super::plan::prune::prune_sources;
-use super::plan::rewrite::{Defaults, resolve};
+use super::plan::rewrite::resolve;
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, Cut, ResultSink, Series};
 use super::rows::RowBatch;
@@ -24,7 +24,6 @@ const ENCODED_CELL_NS: u64 = 15;
 /// What a statement runs with.
 #[derive(Debug, Clone)]
 pub struct Context {
-    pub defaults: Defaults,
     /// ns since 1970; the same for all of a statement.
     pub now: i64,
     pub control: Control,
@@ -42,7 +41,7 @@ pub async fn prepare<D: DataSource>(
     let time_name = compiled.time_name.clone();
     let limits = context.control.limits();
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
-    let mut resolved = resolve(source, &context.defaults, &limits, compiled).await?;
+    let mut resolved = resolve(source, &limits, compiled).await?;
     context.control.between_steps().await?;
     let plan = match plan(&resolved, &context.control).await {
         Err(QueryError::UnsupportedType(_)) => {

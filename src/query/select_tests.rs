@@ -5,15 +5,15 @@ use std::pin::{Pin, pin};
 use futures_lite::future::{block_on, or, poll_once};
 use serde_json::json;
 
-use super::conformance_tests::{answer, write};
+use super::conformance_tests::{answer, resolved, write};
 use super::control::End;
 use super::error::QueryError;
 use super::exec::SelectStream;
 use super::result::{Cell, Cells, Collected, Series};
 use super::select::prepare;
 use super::source::memory::MemorySource;
-use super::{Context, Control, Defaults, Limits, select};
-use crate::influxql::{Statement, parse_query, parse_statement};
+use super::{Context, Control, Limits, select};
+use crate::influxql::{Statement, parse_query};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -266,10 +266,9 @@ fn windows_without_a_percentile_put_off_its_column_beside_other_calls() {
 
 /// Tags, times and values of the only value column, of every piece; and how many points were read.
 fn pieces(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<String>)>, u64) {
-    let Ok(Statement::Select(statement)) = parse_statement(query) else { panic!("{query}") };
+    let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let control = Control::new(Limits::default());
-    let defaults = Defaults { database: "db".to_owned(), ..Defaults::default() };
-    let context = Context { defaults, now: 0, control: control.clone() };
+    let context = Context { now: 0, control: control.clone() };
     let mut collected = Collected::default();
     block_on(select(source, &statement, &context, &mut collected)).expect("an answer");
     let piece = |series: Series| {
@@ -373,12 +372,8 @@ fn the_inner_series_of_each_outer_one_are_gathered_apart() {
 
 /// Whether a statement is planned without giving way.
 fn is_planned_at_once(source: &MemorySource, query: &str) -> bool {
-    let Statement::Select(statement) = parse_statement(query).expect("parses") else { panic!("{query}") };
-    let context = Context {
-        defaults: Defaults { database: "db".into(), ..Defaults::default() },
-        now: 0,
-        control: Control::new(Limits::default()),
-    };
+    let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
+    let context = Context { now: 0, control: Control::new(Limits::default()) };
     block_on(poll_once(prepare(source, &statement, &context))).is_some()
 }
 
@@ -407,11 +402,10 @@ fn polled<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> (usize
 fn a_query_of_many_sources_that_fails_or_is_ended_while_it_waits_lets_go_of_them_in_steps() {
     let source = source("m v=1 10", "");
     let text = format!("SELECT v FROM {}", ["m"; 1_000].join(", "));
-    let Ok(Statement::Select(statement)) = parse_statement(&text) else { panic!("a SELECT") };
+    let Statement::Select(statement) = resolved(&text) else { panic!("a SELECT") };
     for is_waiting in [false, true] {
         let control = Control::new(Limits::default());
-        let defaults = Defaults { database: "db".to_owned(), ..Defaults::default() };
-        let context = Context { defaults, now: 0, control: control.clone() };
+        let context = Context { now: 0, control: control.clone() };
         source.chunks_left.set(None);
         let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("it can be planned");
         let mut stream = SelectStream::new(&plan, &source, control.clone(), 0);
@@ -578,10 +572,9 @@ fn a_field_compared_with_a_missing_tag_matches_nothing() {
 
 /// Returns the values of the first column of a query that may hold 1 MiB.
 fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
-    let Ok(Statement::Select(statement)) = parse_statement(query) else { panic!("{query}") };
+    let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let control = Control::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });
-    let context =
-        Context { defaults: Defaults { database: "db".to_owned(), ..Defaults::default() }, now: 0, control };
+    let context = Context { now: 0, control };
     let mut collected = Collected::default();
     block_on(select(source, &statement, &context, &mut collected))?;
     let cells = |series: &Series| (0..series.rows()).map(|row| series.values[1].get(row)).collect::<Vec<_>>();

@@ -27,12 +27,12 @@ use super::result::{Cell, Cut, ResultSink, Series};
 use super::source::DataSource;
 use catalog::{Condition, Names};
 
-/// What the request says beside the statement.
+/// The context of one statement.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
-    /// May be empty.
+    /// The statement's resolved database, which replaces its `ON` clause. Empty if there is none.
     pub database: &'a str,
-    /// That of sources which name none; empty: the database's default.
+    /// The retention policy of a statement without sources. Empty means the database's default.
     pub retention_policy: &'a str,
     /// ns.
     pub now: i64,
@@ -41,17 +41,16 @@ pub struct Request<'a> {
     pub pace: &'a Pace,
 }
 
+impl<'a> Request<'a> {
+    /// Returns the statement's database, or an error if there is none.
+    pub fn required_database(&self) -> Result<&'a str> {
+        if self.database.is_empty() { Err(QueryError::database_required()) } else { Ok(self.database) }
+    }
+}
+
 /// Rows of one piece of an answer, and nanoseconds, about, that one takes until it is encoded.
 const PIECE_ROWS: usize = 1_000;
 const ROW_NS: u64 = 300;
-
-/// The statement's database, else the request's.
-pub fn database<'a>(named: Option<&'a str>, request: &'a str) -> Result<&'a str> {
-    match named.unwrap_or(request) {
-        "" => Err(QueryError::statement("database name required")),
-        name => Ok(name),
-    }
-}
 
 /// LIMIT, where 0 is none, and OFFSET.
 #[derive(Debug, Clone, Copy)]
@@ -114,13 +113,12 @@ pub async fn series(
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let database = database(statement.database.as_deref(), request.database)?;
     let condition = Condition::new(statement.condition.as_ref(), request)?;
     let page = Page { limit: statement.limit, offset: statement.offset };
     // In order of names and tags as they are, not of the keys they are escaped in, unless a time range makes it a query
     // of what the shards hold.
     let mut keys: Vec<(Parts, Vec<u8>)> = Vec::new();
-    for (place, names) in Names::by_place(&statement.sources, database, request, source)? {
+    for (place, names) in Names::by_place(&statement.sources, request, source)? {
         // InfluxDB's index is the database's: it lists all series, as soon as the policy has a shard.
         let places = match condition.time {
             Some(_) => vec![place],
@@ -149,9 +147,8 @@ pub async fn field_keys(
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let database = database(statement.database.as_deref(), request.database)?;
     let mut fields: BTreeMap<Vec<u8>, BTreeSet<_>> = BTreeMap::new();
-    for (place, names) in Names::by_place(&statement.sources, database, request, source)? {
+    for (place, names) in Names::by_place(&statement.sources, request, source)? {
         for schema in catalog::schema(source, &place, &names, TimeRange::ALL, request).await? {
             // One that has several types has them in the order of their names.
             let named = schema.fields.into_iter().map(|(field, kind)| (field, kind.name()));
@@ -231,10 +228,8 @@ fn scope(
                 "query 'SHOW MEASUREMENTS ON *' not supported. use 'ON *.*' or specify a database",
             ));
         }
-        Some(ShowOn { database: NameOrAll::Name(name), .. }) => Some(name.as_str()),
-        None => None,
+        _ => request.required_database()?,
     };
-    let name = database(name, request.database)?;
     if meta.database(name).is_none() {
         return Ok((Vec::new(), false));
     }

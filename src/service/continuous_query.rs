@@ -333,6 +333,7 @@ impl Service {
     async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<(), String> {
         let statement = job.definition.select_over(range, now)?;
         let asked = Asked { database: job.database.clone(), ..Asked::default() };
+        let statement = asked.resolve(statement);
         let started_ns = self.cores.runtime().monotonic_ns();
         let mut answer = Collected::default();
         self.executor.execute(&statement, &asked, &mut answer).await.map_err(|error| error.to_string())?;

@@ -97,8 +97,7 @@ pub async fn create_continuous_query(
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
     let mut create = create.clone();
-    normalise::select(&mut create.select, &meta, &create.database)?;
-    normalise::has_policies(&create.select, &meta)?;
+    normalise::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());
     let query = Statement::CreateContinuousQuery(create).to_string();
     propose(environment, Command::CreateContinuousQuery { database, name, query }).await

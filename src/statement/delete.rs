@@ -4,7 +4,7 @@
 
 use tidemark_engine::model::TimeRange;
 
-use super::{Context, Environment, Result};
+use super::{Environment, Result};
 use crate::influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};
 use crate::meta::{DatabaseInfo, DeleteTarget};
 use crate::query::DataSource;
@@ -15,29 +15,33 @@ use crate::query::tag_filter::{names, tag_filter};
 
 pub async fn delete(
     statement: &DeleteStatement,
-    context: &Context,
+    request: &Request<'_>,
     source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
-    remove(&statement.sources, statement.condition.as_ref(), context, source, environment).await
+    remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
 }
 
 pub async fn drop_series(
     statement: &DropSeriesStatement,
-    context: &Context,
+    request: &Request<'_>,
     source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
     if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
         return Err(QueryError::statement("DROP SERIES doesn't support time in WHERE clause"));
     }
-    remove(&statement.sources, statement.condition.as_ref(), context, source, environment).await
+    remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
 }
 
-pub async fn drop_measurement(name: &str, context: &Context, environment: &impl Environment) -> Result<()> {
+pub async fn drop_measurement(
+    name: &str,
+    request: &Request<'_>,
+    environment: &impl Environment,
+) -> Result<()> {
     let meta = environment.meta();
-    let Some(database) = meta.database(&context.database) else {
-        return Err(QueryError::statement(format!("database not found: {}", context.database)));
+    let Some(database) = meta.database(request.database) else {
+        return Err(QueryError::statement(format!("database not found: {}", request.database)));
     };
     let target = DeleteTarget {
         database: database.id,
@@ -54,24 +58,23 @@ pub async fn drop_measurement(name: &str, context: &Context, environment: &impl 
 async fn remove(
     sources: &[Source],
     condition: Option<&Expr>,
-    context: &Context,
+    request: &Request<'_>,
     source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
     let meta = environment.meta();
-    let Some(database) = meta.database(&context.database) else {
-        return Err(QueryError::statement(format!("database not found: {}", context.database)));
+    let Some(database) = meta.database(request.database) else {
+        return Err(QueryError::statement(format!("database not found: {}", request.database)));
     };
-    let request = context.request();
-    let condition = Condition::for_delete(condition, &request)?;
-    let measurements = measurements(sources, database, source, &request).await?;
+    let condition = Condition::for_delete(condition, request)?;
+    let measurements = measurements(sources, database, source, request).await?;
     if measurements.as_ref().is_some_and(Vec::is_empty) || condition.time().is_empty() {
         return Ok(());
     }
     let series = match &condition.expr {
         None => None,
         Some(expr) => {
-            refuse_fields(expr, measurements.as_deref(), database, source, &request).await?;
+            refuse_fields(expr, measurements.as_deref(), database, source, request).await?;
             refuse_values(expr)?;
             Some(tag_filter(expr, &|_| false)?)
         }

@@ -18,7 +18,8 @@ use crate::cluster::{Answer, Call, Nodes};
 use crate::config::Config;
 use crate::cores::counters::{self, Active};
 use crate::cores::{Cores, StatementStats};
-use crate::influxql::ast::{SelectStatement, Source, Statement};
+use crate::influxql::ResolvedStatement;
+use crate::influxql::ast::{SelectStatement, Statement};
 use crate::meta::UserInfo;
 use crate::query::control::{Control, End};
 use crate::query::error::{QueryError, Result};
@@ -26,8 +27,7 @@ use crate::query::result::ResultSink;
 use crate::query::source::fan_out::FanOut;
 use crate::query::source::peers::Peers;
 use crate::query::tracker::{Standing, Tracker};
-use crate::query::{self};
-use crate::query::{Defaults, Limits};
+use crate::query::{self, Limits};
 use crate::runtime::{LocalFuture, Priority};
 use crate::write::{Owners, Writer};
 
@@ -47,6 +47,7 @@ const COUNTED_BYTES_MAX: usize = 1 << 10;
 /// What a request says about all its statements.
 #[derive(Debug, Clone, Default)]
 pub struct Asked {
+    /// The default names. Execution sees them only through [`Asked::resolve`].
     pub database: String,
     pub retention_policy: String,
     /// Who asks; `None` when nobody has to say.
@@ -55,6 +56,13 @@ pub struct Asked {
     pub read_only: bool,
     /// When the request came (monotonic): its statements share the time of `query-timeout`. `None`: each has it anew.
     pub since_ns: Option<u64>,
+}
+
+impl Asked {
+    /// Resolves a statement of this request, for both authorization and execution.
+    pub fn resolve(&self, statement: Statement) -> ResolvedStatement {
+        ResolvedStatement::new(statement, &self.database, &self.retention_policy)
+    }
 }
 
 /// One per core; cheap to clone.
@@ -102,22 +110,6 @@ async fn at_first_wait<T>(run: impl Future<Output = T>, first: impl FnOnce()) ->
 fn time_left(most: Duration, since_ns: Option<u64>, now_ns: u64) -> Duration {
     let spent_ns = since_ns.map_or(0, |since| now_ns.saturating_sub(since));
     most.saturating_sub(Duration::from_nanos(spent_ns))
-}
-
-/// Measurements of the request's database that name no policy get the request's.
-fn use_policy(select: &mut SelectStatement, database: &str, policy: &str) {
-    for source in &mut select.sources {
-        match source {
-            Source::Measurement(measurement) => {
-                let is_own = measurement.database.as_deref().is_none_or(|name| name == database);
-                if is_own && measurement.retention_policy.is_none() {
-                    measurement.retention_policy = Some(policy.to_owned());
-                }
-            }
-            // The parser bounds the nesting.
-            Source::Subquery(inner) => use_policy(inner, database, policy),
-        }
-    }
 }
 
 /// Whether a statement changes anything. Asked by GET, such statements get a warning.
@@ -264,11 +256,11 @@ impl Executor {
     /// Executes one statement; its answer goes to `sink`. Dropping the future ends the statement on every core.
     pub async fn execute<S: ResultSink>(
         &self,
-        statement: &Statement,
+        resolved: &ResolvedStatement,
         asked: &Asked,
         sink: &mut S,
     ) -> Result<()> {
-        let inner = &*self.0;
+        let (inner, statement) = (&*self.0, resolved.written());
         let runtime = inner.cores.runtime();
         let control = Control::new(inner.limits);
         let started_ns = runtime.monotonic_ns();
@@ -294,7 +286,7 @@ impl Executor {
         }
         let cores = inner.cores.for_statement();
         let source = inner.source.through(cores.clone());
-        let run = self.run_up_to_date(statement, asked, control.clone(), &source, sink);
+        let run = self.run_up_to_date(resolved, asked.user.as_ref(), control.clone(), &source, sink);
         let time = async {
             if let Some(most) = inner.timeout {
                 runtime.sleep(time_left(most, asked.since_ns, started_ns)).await;
@@ -344,18 +336,18 @@ impl Executor {
     /// A catalogue that lags behind the others' never says that something does not exist.
     async fn run_up_to_date<S: ResultSink>(
         &self,
-        statement: &Statement,
-        asked: &Asked,
+        statement: &ResolvedStatement,
+        user: Option<&UserInfo>,
         control: Control,
         source: &FanOut,
         sink: &mut S,
     ) -> Result<()> {
         let known = self.0.cores.view().current().index;
-        match self.run(statement, asked, control.clone(), source, sink).await {
+        match self.run(statement, user, control.clone(), source, sink).await {
             Err(error) if error.is_not_found() => {
                 self.0.cores.catch_up().await;
                 match self.0.cores.view().current().index > known {
-                    true => self.run(statement, asked, control, source, sink).await,
+                    true => self.run(statement, user, control, source, sink).await,
                     false => Err(error),
                 }
             }
@@ -365,30 +357,23 @@ impl Executor {
 
     async fn run<S: ResultSink>(
         &self,
-        statement: &Statement,
-        asked: &Asked,
+        statement: &ResolvedStatement,
+        user: Option<&UserInfo>,
         control: Control,
         source: &FanOut,
         sink: &mut S,
     ) -> Result<()> {
         let inner = &*self.0;
-        match statement {
-            Statement::Select(select) => self.select(select, asked, control, source, sink).await,
+        match statement.statement() {
+            Statement::Select(select) => self.select(select, control, source, sink).await,
             Statement::Explain(explain) => {
-                let context = self.context(asked, control);
-                let mut explain = explain.clone();
-                if !asked.retention_policy.is_empty() {
-                    use_policy(&mut explain.select, &asked.database, &asked.retention_policy);
-                }
-                normalise::select(&mut explain.select, &inner.environment.meta(), &asked.database)?;
+                normalise::check(&explain.select, &inner.environment.meta())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
-                query::explain::explain(source, &explain, &context, &clock, sink).await
+                query::explain::explain(source, explain, &self.context(control), &clock, sink).await
             }
             _ => {
                 let context = super::Context {
-                    database: asked.database.clone(),
-                    retention_policy: asked.retention_policy.clone(),
-                    user: asked.user.clone(),
+                    user: user.cloned(),
                     now: inner.cores.runtime().wall_ns(),
                     budget_bytes: inner.limits.budget_bytes,
                     pace: Default::default(),
@@ -401,35 +386,22 @@ impl Executor {
     async fn select<S: ResultSink>(
         &self,
         select: &SelectStatement,
-        asked: &Asked,
         control: Control,
         source: &FanOut,
         sink: &mut S,
     ) -> Result<()> {
         let inner = &*self.0;
-        let context = self.context(asked, control);
-        let mut select = select.clone();
-        let data = inner.environment.meta();
-        if !asked.retention_policy.is_empty() {
-            use_policy(&mut select, &asked.database, &asked.retention_policy);
-        }
-        normalise::select(&mut select, &data, &asked.database)?;
+        let context = self.context(control);
+        normalise::check(select, &inner.environment.meta())?;
         if select.target.is_none() {
-            return query::select(source, &select, &context, sink).await;
+            return query::select(source, select, &context, sink).await;
         }
         let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores);
-        query::into::select_into(source, &select, &context, &mut writer, sink).await
+        query::into::select_into(source, select, &context, &mut writer, sink).await
     }
 
-    fn context(&self, asked: &Asked, control: Control) -> query::Context {
-        query::Context {
-            defaults: Defaults {
-                database: asked.database.clone(),
-                retention_policy: asked.retention_policy.clone(),
-            },
-            now: self.0.cores.runtime().wall_ns(),
-            control,
-        }
+    fn context(&self, control: Control) -> query::Context {
+        query::Context { now: self.0.cores.runtime().wall_ns(), control }
     }
 }
 
@@ -504,20 +476,5 @@ mod tests {
         assert_eq!(ended(true, Some(End::Killed)), Ok(()), "it was done before");
         assert_eq!(ended(false, Some(End::Killed)), Err(QueryError::Killed));
         assert_eq!(ended(false, Some(End::Timeout)), Err(QueryError::Timeout));
-    }
-
-    #[test]
-    fn a_measurement_of_the_requests_database_is_read_in_the_requests_policy() {
-        let text = |query: &str| {
-            let Ok(Statement::Select(mut select)) = crate::influxql::parse_statement(query) else {
-                panic!("{query}")
-            };
-            use_policy(&mut select, "db", "week");
-            select.to_string()
-        };
-        assert_eq!(text("SELECT v FROM m"), "SELECT v FROM week.m");
-        assert_eq!(text("SELECT v FROM day.m"), "SELECT v FROM day.m");
-        assert_eq!(text("SELECT v FROM other..m"), "SELECT v FROM other..m");
-        assert_eq!(text("SELECT v FROM (SELECT v FROM m)"), "SELECT v FROM (SELECT v FROM week.m)");
     }
 }

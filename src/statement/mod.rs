@@ -29,8 +29,9 @@ use std::sync::Arc;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::pace::Pace;
 
+use crate::influxql::ResolvedStatement;
 use crate::influxql::ast::Statement;
-use crate::meta::{Command, Data, DeleteTarget, MetaError, Outcome, UserInfo};
+use crate::meta::{Command, Data, DeleteTarget, MetaError, Outcome, Privilege, UserInfo};
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{ResultSink, Series};
 use crate::query::show::meta::NodesNow;
@@ -40,10 +41,6 @@ use running::{Rejects, Running};
 /// What a request says about all of its statements.
 #[derive(Debug, Clone)]
 pub struct Context {
-    /// The request's database; may be empty.
-    pub database: String,
-    /// The request's retention policy; empty: the database's default.
-    pub retention_policy: String,
     /// Who asks; `None` when nobody has to say.
     pub user: Option<UserInfo>,
     /// ns.
@@ -55,14 +52,18 @@ pub struct Context {
 }
 
 impl Context {
-    fn request(&self) -> show::Request<'_> {
+    fn request<'a>(&'a self, statement: &'a ResolvedStatement) -> show::Request<'a> {
         show::Request {
-            database: &self.database,
-            retention_policy: &self.retention_policy,
+            database: statement.database(),
+            retention_policy: statement.retention_policy(),
             now: self.now,
             budget_bytes: self.budget_bytes,
             pace: &self.pace,
         }
+    }
+
+    fn may_read(&self, database: &str) -> bool {
+        self.user.as_ref().is_none_or(|user| user.may(Privilege::Read, database))
     }
 }
 
@@ -119,15 +120,15 @@ impl From<MetaError> for QueryError {
 
 /// Executes one statement; its answer goes to `sink`.
 pub async fn execute(
-    statement: &Statement,
+    resolved: &ResolvedStatement,
     context: &Context,
     source: &impl DataSource,
     environment: &impl Environment,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
     let meta = environment.meta();
-    let request = context.request();
-    match statement {
+    let request = context.request(resolved);
+    match resolved.statement() {
         Statement::Select(_) | Statement::Explain(_) => {
             Err(QueryError::statement("BUG: a SELECT is executed by the read path"))
         }
@@ -172,11 +173,11 @@ pub async fn execute(
         Statement::GrantAdmin { user } => user::set_admin(environment, user, true).await,
         Statement::RevokeAdmin { user } => user::set_admin(environment, user, false).await,
 
-        Statement::Delete(statement) => delete::delete(statement, context, source, environment).await,
+        Statement::Delete(statement) => delete::delete(statement, &request, source, environment).await,
         Statement::DropSeries(statement) => {
-            delete::drop_series(statement, context, source, environment).await
+            delete::drop_series(statement, &request, source, environment).await
         }
-        Statement::DropMeasurement { name } => delete::drop_measurement(name, context, environment).await,
+        Statement::DropMeasurement { name } => delete::drop_measurement(name, &request, environment).await,
         Statement::DropShard { id } => {
             ddl::drop_things(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await
         }
@@ -196,13 +197,14 @@ pub async fn execute(
         }
 
         Statement::ShowDatabases => show::meta::databases(&meta, context.user.as_ref(), sink).await,
-        Statement::ShowRetentionPolicies { database } => {
-            let database = show::database(database.as_deref(), &context.database)?;
-            show::meta::retention_policies(&meta, database, sink).await
+        Statement::ShowRetentionPolicies { .. } => {
+            show::meta::retention_policies(&meta, request.required_database()?, sink).await
         }
         Statement::ShowUsers => show::meta::users(&meta, sink).await,
         Statement::ShowGrants { user } => show::meta::grants(&meta, user, sink).await,
-        Statement::ShowContinuousQueries => show::meta::continuous_queries(&meta, sink).await,
+        Statement::ShowContinuousQueries => {
+            show::meta::continuous_queries(&meta, |database| context.may_read(database), sink).await
+        }
         Statement::ShowSubscriptions => show::meta::subscriptions(&meta, sink).await,
         Statement::ShowShards => show::meta::shards(&meta, sink).await,
         Statement::ShowShardGroups => show::meta::shard_groups(&meta, sink).await,
@@ -212,16 +214,16 @@ pub async fn execute(
         Statement::ShowServers => show::meta::servers(&meta, &environment.nodes_now().await, sink).await,
 
         Statement::ShowQueries => {
-            let running = environment.running_queries().await?;
+            let mut running = environment.running_queries().await?;
+            running.queries.retain(|query| context.may_read(&query.database));
             for node in &running.silent {
                 let warning = format!("node {node} does not answer: its queries are not listed");
                 sink.message("warning", &warning).await?;
             }
             show::meta::queries(&running.queries, sink).await
         }
-        Statement::ShowRejects { database } => {
-            let database = database.as_deref().unwrap_or(&context.database);
-            let found = environment.rejects(database).await?;
+        Statement::ShowRejects { .. } => {
+            let found = environment.rejects(resolved.database()).await?;
             for node in &found.silent {
                 let warning = format!("node {node} does not answer: what it refused is not listed");
                 sink.message("warning", &warning).await?;

@@ -1,64 +1,56 @@
-//! Names made whole: the database and retention policy a measurement leaves out are filled in, and must exist.
+//! Checks the names of a resolved SELECT against the cluster metadata.
 
 use super::Result;
 use crate::influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
 use crate::meta::Data;
 use crate::query::error::QueryError;
 
-/// Every measurement of a SELECT and its subqueries, and the target.
-pub fn select(select: &mut SelectStatement, meta: &Data, database: &str) -> Result<()> {
-    for source in &mut select.sources {
-        match source {
-            Source::Measurement(name) => measurement(name, meta, database)?,
-            // The parser bounds the nesting.
-            Source::Subquery(inner) => self::select(inner, meta, database)?,
-        }
-    }
-    match &mut select.target {
-        Some(target) => measurement(&mut target.measurement, meta, database),
-        None => Ok(()),
-    }
-}
-
-/// Refuses a normalised SELECT that reads or writes a retention policy there is not. A SELECT finds out by itself, unless there
-/// is nothing to write; a continuous query would fail for ever, and only the log would know.
-pub fn has_policies(select: &SelectStatement, meta: &Data) -> Result<()> {
-    let target = select.target.iter().map(|target| &target.measurement);
+/// Checks that the database of every source and target exists, and has a default retention policy if needed.
+pub fn check(select: &SelectStatement, meta: &Data) -> Result<()> {
     for source in &select.sources {
         match source {
-            Source::Measurement(name) => has_policy(name, meta)?,
-            Source::Subquery(inner) => has_policies(inner, meta)?,
+            Source::Measurement(measurement) => _ = location(measurement, meta)?,
+            // The parser bounds the nesting.
+            Source::Subquery(inner) => check(inner, meta)?,
         }
     }
-    target.into_iter().try_for_each(|name| has_policy(name, meta))
+    select.target.iter().try_for_each(|target| location(&target.measurement, meta).map(|_| ()))
 }
 
-fn has_policy(measurement: &Measurement, meta: &Data) -> Result<()> {
-    let (Some(database), Some(policy)) = (&measurement.database, &measurement.retention_policy) else {
-        return Ok(());
-    };
-    match meta.retention_policy(database, policy) {
-        Some(_) => Ok(()),
-        None => Err(QueryError::statement(format!("retention policy not found: {database}.{policy}"))),
+/// Names the retention policy of every source and target, and checks that it exists. A continuous query with a
+/// missing policy would fail on every run, and only the log would show it.
+pub fn pin_policies(select: &mut SelectStatement, meta: &Data) -> Result<()> {
+    for source in &mut select.sources {
+        match source {
+            Source::Measurement(measurement) => pin_policy(measurement, meta)?,
+            Source::Subquery(inner) => pin_policies(inner, meta)?,
+        }
     }
+    select.target.iter_mut().try_for_each(|target| pin_policy(&mut target.measurement, meta))
 }
 
-fn measurement(measurement: &mut Measurement, meta: &Data, database: &str) -> Result<()> {
+fn pin_policy(measurement: &mut Measurement, meta: &Data) -> Result<()> {
+    let (database, policy) = location(measurement, meta)?;
+    if meta.retention_policy(database, policy).is_none() {
+        return Err(QueryError::statement(format!("retention policy not found: {database}.{policy}")));
+    }
+    measurement.retention_policy = Some(policy.to_owned());
+    Ok(())
+}
+
+/// Returns the database and the retention policy of a measurement. The policy may not exist.
+fn location<'a>(measurement: &'a Measurement, meta: &'a Data) -> Result<(&'a str, &'a str)> {
     if measurement.name == MeasurementName::Name(String::new()) {
         return Err(QueryError::statement("invalid measurement"));
     }
-    let database = measurement.database.get_or_insert_with(|| database.to_owned());
-    if database.is_empty() {
-        return Err(QueryError::statement("database name required"));
-    }
+    let Some(database) = &measurement.database else {
+        return Err(QueryError::database_required());
+    };
     let Some(info) = meta.database(database) else {
         return Err(QueryError::statement(format!("database not found: {database}")));
     };
-    if measurement.retention_policy.is_none() {
-        if info.default_retention_policy.is_empty() {
-            return Err(QueryError::statement(format!("default retention policy not set for: {database}")));
-        }
-        measurement.retention_policy = Some(info.default_retention_policy.clone());
+    match measurement.retention_policy.as_ref().unwrap_or(&info.default_retention_policy).as_str() {
+        "" => Err(QueryError::statement(format!("default retention policy not set for: {database}"))),
+        policy => Ok((database, policy)),
     }
-    Ok(())
 }

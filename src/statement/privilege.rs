@@ -2,28 +2,28 @@
 
 use std::fmt;
 
+use crate::influxql::ResolvedStatement;
 use crate::influxql::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
 use crate::meta::{Data, Privilege, UserInfo};
 
 /// One thing a user must have.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Requirement {
+enum Requirement<'a> {
     Admin,
-    /// A privilege on a database; `None` is the request's own. [`Privilege::None`] is had by everyone.
-    Database {
-        name: Option<String>,
-        privilege: Privilege,
-    },
+    /// A privilege on a database. Only administrators have one on the empty name.
+    Database(Privilege, &'a str),
 }
 
-/// All that a user who is not an administrator must have.
-pub fn required(statement: &Statement) -> Vec<Requirement> {
+/// Returns everything that a user who is not an administrator must have.
+fn required(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
     use Statement::*;
-    let on = |name: &Option<String>, privilege| vec![Requirement::Database { name: name.clone(), privilege }];
-    let read = |name: &Option<String>| on(name, Privilege::Read);
-    match statement {
-        Select(select) => of_select(select),
-        Explain(explain) => of_select(&explain.select),
+    let on_database = |privilege| vec![Requirement::Database(privilege, resolved.database())];
+    let on_sources = |sources| match on_sources(sources) {
+        all if all.is_empty() => on_database(Privilege::Read),
+        all => all,
+    };
+    match resolved.statement() {
+        Select(select) => on_select(select),
+        Explain(explain) => on_select(&explain.select),
 
         CreateDatabase(_)
         | DropDatabase { .. }
@@ -52,65 +52,51 @@ pub fn required(statement: &Statement) -> Vec<Requirement> {
         | ShowDiagnostics { .. }
         | KillQuery { .. } => vec![Requirement::Admin],
 
-        Delete(_) | DropSeries(_) => on(&None, Privilege::Write),
-        ShowRejects { database } => on(database, Privilege::Write),
-        DropRetentionPolicy { database, .. } | DropContinuousQuery { database, .. } => {
-            on(&Some(database.clone()), Privilege::Write)
-        }
+        // Without a database it lists the lines of all databases.
+        ShowRejects { .. } if resolved.database().is_empty() => vec![Requirement::Admin],
+        ShowRejects { .. }
+        | Delete(_)
+        | DropSeries(_)
+        | DropRetentionPolicy { .. }
+        | DropContinuousQuery { .. } => on_database(Privilege::Write),
         CreateContinuousQuery(create) => {
-            let mut all = read(&Some(create.database.clone()));
-            all.extend(of_select(&create.select).into_iter().map(|requirement| match requirement {
-                Requirement::Database { name: None, privilege } => {
-                    Requirement::Database { name: Some(create.database.clone()), privilege }
-                }
-                named => named,
-            }));
-            all.dedup();
-            all
+            on_database(Privilege::Read).into_iter().chain(on_select(&create.select)).collect()
         }
 
-        ShowDatabases => on(&None, Privilege::None),
-        ShowContinuousQueries | ShowQueries => read(&None),
-        ShowRetentionPolicies { database } => read(database),
-        ShowMeasurements(show) => match &show.on {
-            // Lists those databases only that the user may read.
-            Some(ShowOn { database: NameOrAll::All, .. }) => on(&None, Privilege::None),
-            Some(ShowOn { database: NameOrAll::Name(name), .. }) => read(&Some(name.clone())),
-            None => read(&None),
-        },
-        ShowSeries(show) => with_sources(read(&show.database), &show.sources),
-        ShowTagKeys(show) => with_sources(read(&show.database), &show.sources),
-        ShowTagValues(show) => with_sources(read(&show.database), &show.sources),
-        ShowFieldKeys(show) => with_sources(read(&show.database), &show.sources),
-        ShowCardinality(show) => with_sources(read(&show.database), &show.sources),
+        // These list several databases. Execution omits those that the user has no access to.
+        ShowDatabases => Vec::new(),
+        ShowMeasurements(show) if matches!(show.on, Some(ShowOn { database: NameOrAll::All, .. })) => {
+            Vec::new()
+        }
+        ShowContinuousQueries | ShowQueries => on_database(Privilege::Read),
+
+        ShowRetentionPolicies { .. } | ShowMeasurements(_) | ShowTagKeys(_) | ShowTagValues(_) => {
+            on_database(Privilege::Read)
+        }
+        ShowSeries(show) => on_sources(&show.sources),
+        ShowFieldKeys(show) => on_sources(&show.sources),
+        ShowCardinality(show) => on_sources(&show.sources),
     }
 }
 
-/// A source may name another database than the statement.
-fn with_sources(mut all: Vec<Requirement>, sources: &[Source]) -> Vec<Requirement> {
+fn on_measurement(privilege: Privilege, measurement: &Measurement) -> Requirement<'_> {
+    Requirement::Database(privilege, measurement.database.as_deref().unwrap_or_default())
+}
+
+fn on_sources(sources: &[Source]) -> Vec<Requirement<'_>> {
+    let mut all = Vec::new();
     for source in sources {
-        if let Source::Measurement(Measurement { database: Some(name), .. }) = source {
-            all.push(Requirement::Database { name: Some(name.clone()), privilege: Privilege::Read });
+        match source {
+            Source::Measurement(measurement) => all.push(on_measurement(Privilege::Read, measurement)),
+            Source::Subquery(inner) => all.extend(on_select(inner)),
         }
     }
     all
 }
 
-fn of_select(select: &SelectStatement) -> Vec<Requirement> {
-    let mut all = Vec::new();
-    for source in &select.sources {
-        match source {
-            Source::Measurement(measurement) => all.push(Requirement::Database {
-                name: measurement.database.clone(),
-                privilege: Privilege::Read,
-            }),
-            Source::Subquery(inner) => all.extend(of_select(inner)),
-        }
-    }
-    if let Some(target) = &select.target {
-        let name = target.measurement.database.clone();
-        all.push(Requirement::Database { name, privilege: Privilege::Write });
-    }
+fn on_select(select: &SelectStatement) -> Vec<Requirement<'_>> {
+    let mut all = on_sources(&select.sources);
+    all.extend(select.target.iter().map(|target| on_measurement(Privilege::Write, &target.measurement)));
     all
 }
 
@@ -124,15 +110,14 @@ impl fmt::Display for NotAuthorized {
     }
 }
 
-/// Whether `user` may execute all of these statements on the request's `database`. `None`: the request named nobody.
+/// Checks that `user` may execute all of these statements. `None` means that the request named no user.
 pub fn authorize(
-    statements: &[Statement],
-    database: &str,
+    statements: &[ResolvedStatement],
     user: Option<&UserInfo>,
     meta: &Data,
 ) -> Result<(), NotAuthorized> {
     if !meta.has_admin() {
-        return match statements.first() {
+        return match statements.first().map(ResolvedStatement::statement) {
             Some(Statement::CreateUser { admin: true, .. }) => Ok(()),
             _ => Err(NotAuthorized("create admin user first or disable authentication".into())),
         };
@@ -147,17 +132,15 @@ pub fn authorize(
         for requirement in required(statement) {
             let missing = match requirement {
                 Requirement::Admin => "admin privilege".to_owned(),
-                Requirement::Database { name, privilege } => {
-                    let name = name.as_deref().filter(|name| !name.is_empty()).unwrap_or(database);
-                    if privilege == Privilege::None || user.may(privilege, name) {
-                        continue;
-                    }
-                    format!("{} on {name}", privilege.name())
+                Requirement::Database(privilege, name) if !name.is_empty() && user.may(privilege, name) => {
+                    continue;
                 }
+                Requirement::Database(privilege, name) => format!("{} on {name}", privilege.name()),
             };
             return Err(NotAuthorized(format!(
-                "{} not authorized to execute statement '{statement}', requires {missing}",
-                user.name
+                "{} not authorized to execute statement '{}', requires {missing}",
+                user.name,
+                statement.written()
             )));
         }
     }
@@ -185,7 +168,9 @@ mod tests {
             });
         }
         let query = parse_query(text, &Parameters::new()).expect("parses");
-        match authorize(&query.statements, database, user, &meta) {
+        let resolve = |statement| ResolvedStatement::new(statement, database, "");
+        let statements: Vec<_> = query.statements.into_iter().map(resolve).collect();
+        match authorize(&statements, user, &meta) {
             Ok(()) => "ok".into(),
             Err(refusal) => refusal.to_string(),
         }

@@ -43,16 +43,10 @@ impl Server {
 
     fn ask_as(&self, text: &str, database: &str, user: Option<&str>) -> String {
         let user = user.map(|user| self.meta().user(user).expect("user").clone());
-        let context = Context {
-            database: database.into(),
-            retention_policy: String::new(),
-            user,
-            now: 0,
-            budget_bytes: 1 << 20,
-            pace: Default::default(),
-        };
+        let context = Context { user, now: 0, budget_bytes: 1 << 20, pace: Default::default() };
         let mut sink = Collected::default();
         let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+        let statement = ResolvedStatement::new(statement, database, "");
         match block_on(execute(&statement, &context, &self.catalog, self, &mut sink)) {
             Ok(()) => print(&sink),
             Err(error) => format!("error: {error}"),
@@ -353,16 +347,9 @@ fn queries_are_listed_and_killed() {
 fn where_there_are_several_nodes_queries_are_listed_with_theirs_and_who_is_silent_is_named() {
     let server = Server { tells_nodes: true, ..Server::new() };
     let mut sink = Collected::default();
-    let context = Context {
-        database: String::new(),
-        retention_policy: String::new(),
-        user: None,
-        now: 0,
-        budget_bytes: 0,
-        pace: Default::default(),
-    };
-    block_on(execute(&Statement::ShowQueries, &context, &server.catalog, &server, &mut sink))
-        .expect("a list");
+    let context = Context { user: None, now: 0, budget_bytes: 0, pace: Default::default() };
+    let statement = ResolvedStatement::new(Statement::ShowQueries, "", "");
+    block_on(execute(&statement, &context, &server.catalog, &server, &mut sink)).expect("a list");
     assert_eq!(
         print(&sink),
         ": 1 1 h1:8088 SHOW QUERIES db0 9µs running, 2 2 h2:8088 SHOW QUERIES db0 1m1s running"
@@ -371,4 +358,20 @@ fn where_there_are_several_nodes_queries_are_listed_with_theirs_and_who_is_silen
     assert!(sink.series[0].columns.iter().eq(columns.iter().map(|name| name.as_bytes())));
     let warning = "node h3:8088 does not answer: its queries are not listed";
     assert_eq!(sink.messages, [("warning".to_owned(), warning.to_owned())]);
+}
+
+#[test]
+fn a_user_sees_only_queries_on_readable_databases() {
+    let server = Server::new();
+    server.check(&[
+        ("CREATE DATABASE db1", ""),
+        ("CREATE USER u WITH PASSWORD 'p'", ""),
+        ("GRANT READ ON db1 TO u", ""),
+    ]);
+    // The running queries are on db0.
+    assert_eq!(server.ask_as("SHOW QUERIES", "db1", Some("u")), ": ");
+    assert_eq!(server.ask_as("SHOW CONTINUOUS QUERIES", "db1", Some("u")), "db1: ");
+    server.check(&[("GRANT READ ON db0 TO u", "")]);
+    assert_eq!(server.ask_as("SHOW QUERIES", "db1", Some("u")).matches("running").count(), 2);
+    assert_eq!(server.ask_as("SHOW CONTINUOUS QUERIES", "db1", Some("u")), "db0: ; db1: ");
 }

@@ -29,6 +29,7 @@ mod nodes;
 mod oracle;
 mod partitions;
 mod power;
+mod privileges;
 mod prometheus;
 mod query;
 mod refused;

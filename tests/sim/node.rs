@@ -333,8 +333,9 @@ impl Node {
         let query = parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
         let asked = Asked { database: "db".to_owned(), ..Asked::default() };
         let mut collected = Collected::default();
-        for statement in &query.statements {
-            let run = self.cores[core].executor.execute(statement, &asked, &mut collected);
+        for statement in query.statements {
+            let statement = asked.resolve(statement);
+            let run = self.cores[core].executor.execute(&statement, &asked, &mut collected);
             run.await.map_err(|error| error.to_string())?;
         }
         Ok(collected)

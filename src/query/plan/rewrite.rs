@@ -55,37 +55,20 @@ pub struct MeasurementAt {
     pub fields_elsewhere: Vec<String>,
 }
 
-/// Names used where a statement gives none.
-#[derive(Debug, Clone, Default)]
-pub struct Defaults {
-    pub database: String,
-    pub retention_policy: String,
-}
-
 /// Inclusive bounds as a half-open range.
 pub fn time_range(start: i64, end: i64) -> TimeRange {
     TimeRange::new(start, end.saturating_add(1))
 }
 
-/// The place of a measurement.
-pub fn place_of<D: DataSource>(source: &D, defaults: &Defaults, measurement: &Measurement) -> Result<Place> {
-    let database = measurement.database.as_deref().unwrap_or(&defaults.database);
-    if database.is_empty() {
-        return Err(QueryError::statement("database name required"));
-    }
-    let retention_policy = match &measurement.retention_policy {
-        Some(name) => name.as_str(),
-        // The default of a request goes with its database.
-        None if measurement.database.is_none() => defaults.retention_policy.as_str(),
-        None => "",
-    };
-    source.place(database, retention_policy)
+/// Returns the location of a measurement of a [`ResolvedStatement`](crate::influxql::ResolvedStatement).
+pub fn place_of<D: DataSource>(source: &D, measurement: &Measurement) -> Result<Place> {
+    let database = measurement.database.as_deref().ok_or_else(QueryError::database_required)?;
+    source.place(database, measurement.retention_policy.as_deref().unwrap_or_default())
 }
 
 /// Looks everything up.
 pub fn resolve<'a, D: DataSource>(
     source: &'a D,
-    defaults: &'a Defaults,
     limits: &'a Limits,
     compiled: Compiled,
 ) -> Pin<Box<dyn Future<Output = Result<Resolved>> + 'a>> {
@@ -95,11 +78,11 @@ pub fn resolve<'a, D: DataSource>(
             pace.spent_at_least(SOURCE_NS).await;
             match from {
                 CompiledSource::Subquery(inner) => {
-                    let inner = resolve(source, defaults, limits, *inner).await?;
+                    let inner = resolve(source, limits, *inner).await?;
                     sources.push(ResolvedSource::Subquery(Box::new(inner)));
                 }
                 CompiledSource::Measurement(measurement) => {
-                    let place = place_of(source, defaults, &measurement)?;
+                    let place = place_of(source, &measurement)?;
                     let time = time_range(compiled.start, compiled.end);
                     let mut found = schemas(source, &place, &measurement.name, time, limits).await?;
                     // The index of a database is asked through the shards of the place.

@@ -15,7 +15,7 @@ use crate::query::source::DataSource;
 
 use super::catalog::{self, Condition, Names};
 use super::tags::keys_matching;
-use super::{ROW_NS, Request, database};
+use super::{ROW_NS, Request};
 
 pub async fn cardinality(
     statement: &ShowCardinality,
@@ -41,12 +41,11 @@ pub async fn cardinality(
         };
         return Err(QueryError::statement(format!("{what} doesn't support time in WHERE clause")));
     }
-    let database = database(statement.database.as_deref(), request.database)?;
     if is_estimate {
-        let count = estimate(statement, database, request, source).await?;
+        let count = estimate(statement, request, source).await?;
         return sink.series(counted(b"", Vec::new(), "cardinality estimation", count)).await;
     }
-    let groups = count(statement, database, request, source).await?;
+    let groups = count(statement, request, source).await?;
     // Every series has one row, and OFFSET skips rows.
     if statement.offset > 0 {
         return Ok(());
@@ -68,12 +67,11 @@ fn counted(name: &[u8], tags: Vec<(Vec<u8>, Vec<u8>)>, column: &str, count: u64)
 /// Exact while the list fits a query's memory; beyond that each shard's own number of series, added up.
 async fn estimate(
     statement: &ShowCardinality,
-    database: &str,
     request: &Request<'_>,
     source: &impl DataSource,
 ) -> Result<u64> {
     // A database that does not exist has nothing to count.
-    let Ok(places) = source.places(database) else { return Ok(0) };
+    let Ok(places) = source.places(request.required_database()?) else { return Ok(0) };
     let mut found = Vec::new();
     let mut beyond_memory = 0;
     for place in places {
@@ -103,13 +101,12 @@ type Group = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 /// The distinct things per group.
 async fn count(
     statement: &ShowCardinality,
-    database: &str,
     request: &Request<'_>,
     source: &impl DataSource,
 ) -> Result<BTreeMap<Group, BTreeSet<Vec<u8>>>> {
     let condition = Condition::new(statement.condition.as_ref(), request)?;
     let mut groups: BTreeMap<Group, BTreeSet<Vec<u8>>> = BTreeMap::new();
-    for (place, names) in Names::by_place(&statement.sources, database, request, source)? {
+    for (place, names) in Names::by_place(&statement.sources, request, source)? {
         let wanted_keys = match &statement.of {
             CardinalityOf::TagValues(keys) => keys_matching(keys, source, &place, &names, request).await?,
             _ => Vec::new(),

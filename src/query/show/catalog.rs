@@ -10,6 +10,7 @@ use crate::influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use crate::influxql::regex::Pattern;
 use crate::query::error::{QueryError, Result};
 use crate::query::plan::condition::{self, Clock};
+use crate::query::plan::rewrite::place_of;
 use crate::query::source::catalogs::merge_catalogs;
 use crate::query::source::{DataSource, Place};
 use crate::query::tag_filter::{self, tag_filter};
@@ -45,25 +46,22 @@ impl Names {
         Ok(names)
     }
 
-    /// The places sources are in, each with its names. Qualifiers left out are `database` and the request's policy, or
-    /// the default one.
+    /// Groups the sources of a resolved statement by database and retention policy.
     pub fn by_place(
         sources: &[Source],
-        database: &str,
         request: &Request<'_>,
         source: &impl DataSource,
     ) -> Result<Vec<(Place, Self)>> {
         if sources.is_empty() {
-            return Ok(vec![(source.place(database, request.retention_policy)?, Self::all())]);
+            let place = source.place(request.required_database()?, request.retention_policy)?;
+            return Ok(vec![(place, Self::all())]);
         }
         let mut found: Vec<(Place, Self)> = Vec::new();
         for named in sources {
             let Source::Measurement(measurement) = named else {
                 return Err(QueryError::statement("invalid measurement"));
             };
-            let database = measurement.database.as_deref().unwrap_or(database);
-            let policy = measurement.retention_policy.as_deref().unwrap_or(request.retention_policy);
-            let place = source.place(database, policy)?;
+            let place = place_of(source, measurement)?;
             let at = match found.iter().position(|(known, _)| *known == place) {
                 Some(at) => at,
                 None => {

@@ -84,8 +84,12 @@ pub async fn grants(meta: &Data, user: &str, sink: &mut impl ResultSink) -> Resu
     send(sink, "", &["database", "privilege"], privileges.into_iter().map(row).collect()).await
 }
 
-pub async fn continuous_queries(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
-    for database in &meta.databases {
+pub async fn continuous_queries(
+    meta: &Data,
+    may_read: impl Fn(&str) -> bool,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
+    for database in meta.databases.iter().filter(|database| may_read(&database.name)) {
         let queries = database.continuous_queries.iter();
         let rows =
             queries.map(|query| vec![Cell::text(query.name.as_str()), Cell::text(query.query.as_str())]);

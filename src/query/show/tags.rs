@@ -14,7 +14,7 @@ use crate::query::result::{Cell, Cut, ResultSink};
 use crate::query::source::DataSource;
 
 use super::catalog::{self, Condition, Names};
-use super::{Page, ROW_NS, Request, database, send};
+use super::{Page, ROW_NS, Request, send};
 
 pub async fn tag_keys(
     statement: &ShowTagKeys,
@@ -22,8 +22,7 @@ pub async fn tag_keys(
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let database = database(statement.database.as_deref(), request.database)?;
-    let places = source.places(database)?;
+    let places = source.places(request.required_database()?)?;
     let condition = Condition::new(statement.condition.as_ref(), request)?;
     let names = Names::new(&statement.sources)?;
     let mut keys: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>> = BTreeMap::new();
@@ -54,8 +53,7 @@ pub async fn tag_values(
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let database = database(statement.database.as_deref(), request.database)?;
-    let places = source.places(database)?;
+    let places = source.places(request.required_database()?)?;
     let mut condition = Condition::new(statement.condition.as_ref(), request)?;
     // `value` is the column of the answer, not a tag.
     let of_value = condition.expr.as_ref().and_then(|expr| part(expr, true));

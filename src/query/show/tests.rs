@@ -197,12 +197,14 @@ fn ask(text: &str, on: &str) -> std::string::String {
     let catalog = Catalog::recorded();
     let pace = Pace::new();
     let (now, budget_bytes) = (1_000_000, 1 << 20);
-    let request = Request { database: on, retention_policy: "", now, budget_bytes, pace: &pace };
     let meta = catalog.meta.borrow().clone();
     let mut sink = Collected::default();
     let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+    let resolved = crate::influxql::ResolvedStatement::new(statement, on, "");
+    let request =
+        Request { database: resolved.database(), retention_policy: "", now, budget_bytes, pace: &pace };
     let result = block_on(async {
-        match &statement {
+        match resolved.statement() {
             Statement::ShowMeasurements(show) => {
                 measurements(show, &request, &catalog, &meta, None, &mut sink).await
             }

@@ -1,0 +1,200 @@
+//! Applies a request's default database and retention policy to a statement.
+//!
+//! This is the only place where that happens. Authorization and execution both take the [`ResolvedStatement`],
+//! so they cannot disagree about which database a name means. Resolution reads no metadata: a resolved name need
+//! not exist.
+
+use super::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
+
+/// A statement together with the databases that it refers to.
+#[derive(Debug, Clone)]
+pub struct ResolvedStatement {
+    written: Statement,
+    statement: Statement,
+    database: String,
+    retention_policy: String,
+}
+
+impl ResolvedStatement {
+    /// Resolves a statement of a request with this database and retention policy. Either may be empty.
+    pub fn new(written: Statement, database: &str, retention_policy: &str) -> Self {
+        let database = named_database(&written).unwrap_or(database).to_owned();
+        let mut statement = written.clone();
+        qualify_statement(&mut statement, &database, retention_policy);
+        Self { written, statement, database, retention_policy: retention_policy.to_owned() }
+    }
+
+    /// Returns the statement as the client wrote it, for messages and logs.
+    pub fn written(&self) -> &Statement {
+        &self.written
+    }
+
+    /// Returns the statement to authorize and execute.
+    ///
+    /// A measurement that may lie in any database names its database, unless neither the statement nor the
+    /// request has one. All other measurements have no qualifiers and lie in [`database`](Self::database). A
+    /// measurement without a retention policy lies in its database's default one.
+    pub fn statement(&self) -> &Statement {
+        &self.statement
+    }
+
+    /// Returns the database of the `ON` clause, or else the request's. Empty if there is none.
+    pub fn database(&self) -> &str {
+        &self.database
+    }
+
+    /// Returns the retention policy of a SHOW statement without a `FROM` clause. Empty means the default one.
+    pub fn retention_policy(&self) -> &str {
+        &self.retention_policy
+    }
+}
+
+/// Returns the database that the statement names in place of the request's.
+fn named_database(statement: &Statement) -> Option<&str> {
+    use Statement::*;
+    // Where the clause is optional, `ON ""` is the same as no clause. Grafana sends it.
+    fn optional(name: &Option<String>) -> Option<&str> {
+        name.as_deref().filter(|name| !name.is_empty())
+    }
+    match statement {
+        ShowRetentionPolicies { database } | ShowRejects { database } => optional(database),
+        ShowSeries(show) => optional(&show.database),
+        ShowTagKeys(show) => optional(&show.database),
+        ShowTagValues(show) => optional(&show.database),
+        ShowFieldKeys(show) => optional(&show.database),
+        ShowCardinality(show) => optional(&show.database),
+        ShowMeasurements(show) => match &show.on {
+            Some(ShowOn { database: NameOrAll::Name(name), .. }) if !name.is_empty() => Some(name),
+            _ => None,
+        },
+
+        // A required name is taken literally, so that an empty one never redirects a change.
+        CreateDatabase(create) => Some(&create.name),
+        CreateRetentionPolicy(create) => Some(&create.database),
+        AlterRetentionPolicy(alter) => Some(&alter.database),
+        CreateContinuousQuery(create) => Some(&create.database),
+        CreateSubscription(create) => Some(&create.database),
+        DropDatabase { name: database }
+        | DropRetentionPolicy { database, .. }
+        | DropContinuousQuery { database, .. }
+        | DropSubscription { database, .. }
+        | Grant { database, .. }
+        | Revoke { database, .. } => Some(database),
+
+        Select(_)
+        | Explain(_)
+        | Delete(_)
+        | DropSeries(_)
+        | DropMeasurement { .. }
+        | DropShard { .. }
+        | DropServer { .. }
+        | CreateUser { .. }
+        | DropUser { .. }
+        | SetPassword { .. }
+        | GrantAdmin { .. }
+        | RevokeAdmin { .. }
+        | ShowUsers
+        | ShowGrants { .. }
+        | ShowDatabases
+        | ShowContinuousQueries
+        | ShowSubscriptions
+        | ShowShards
+        | ShowShardGroups
+        | ShowServers
+        | ShowReplication
+        | ShowStats { .. }
+        | ShowDiagnostics { .. }
+        | ShowQueries
+        | KillQuery { .. } => None,
+    }
+}
+
+fn qualify_statement(statement: &mut Statement, database: &str, policy: &str) {
+    use Statement::*;
+    let qualify_sources = |sources: &mut [Source]| {
+        measurements(sources).for_each(|measurement| qualify(measurement, database, policy));
+    };
+    match statement {
+        Select(select) => qualify_select(select, database, policy),
+        Explain(explain) => qualify_select(&mut explain.select, database, policy),
+        // A continuous query outlives the request that creates it.
+        CreateContinuousQuery(create) => qualify_select(&mut create.select, database, ""),
+        ShowSeries(show) => qualify_sources(&mut show.sources),
+        ShowFieldKeys(show) => qualify_sources(&mut show.sources),
+        ShowCardinality(show) => qualify_sources(&mut show.sources),
+        // As in InfluxDB, these ignore qualifiers and cover all retention policies of one database.
+        ShowTagKeys(show) => measurements(&mut show.sources).for_each(unqualify),
+        ShowTagValues(show) => measurements(&mut show.sources).for_each(unqualify),
+        ShowMeasurements(show) => show.source.iter_mut().for_each(unqualify),
+        _ => {}
+    }
+}
+
+/// The request's retention policy applies only to sources in the request's database.
+fn qualify_select(select: &mut SelectStatement, database: &str, policy: &str) {
+    for source in &mut select.sources {
+        match source {
+            Source::Measurement(measurement) => {
+                let is_own = measurement.database.as_deref().is_none_or(|name| name == database);
+                qualify(measurement, database, if is_own { policy } else { "" });
+            }
+            // The parser bounds the nesting.
+            Source::Subquery(inner) => qualify_select(inner, database, policy),
+        }
+    }
+    if let Some(target) = &mut select.target {
+        qualify(&mut target.measurement, database, "");
+    }
+}
+
+fn measurements(sources: &mut [Source]) -> impl Iterator<Item = &mut Measurement> {
+    sources.iter_mut().filter_map(|source| match source {
+        Source::Measurement(measurement) => Some(measurement),
+        Source::Subquery(_) => None,
+    })
+}
+
+fn qualify(measurement: &mut Measurement, database: &str, policy: &str) {
+    for (name, default) in
+        [(&mut measurement.database, database), (&mut measurement.retention_policy, policy)]
+    {
+        if name.is_none() && !default.is_empty() {
+            *name = Some(default.to_owned());
+        }
+    }
+}
+
+fn unqualify(measurement: &mut Measurement) {
+    (measurement.database, measurement.retention_policy) = (None, None);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::influxql::parse_statement;
+
+    #[test]
+    fn the_defaults_of_the_request_fill_in_missing_names() {
+        for (text, expected, database) in [
+            ("SELECT v FROM m, day.m, db..m", "SELECT v FROM db.rp.m, db.day.m, db.rp.m", "db"),
+            ("SELECT v INTO n FROM other..m", "SELECT v INTO db..n FROM other..m", "db"),
+            ("SELECT v FROM (SELECT v FROM m)", "SELECT v FROM (SELECT v FROM db.rp.m)", "db"),
+            ("EXPLAIN SELECT v FROM \"\".\"\".m", "EXPLAIN SELECT v FROM db.rp.m", "db"),
+            ("SHOW SERIES ON x FROM m, y..m", "SHOW SERIES ON x FROM x.rp.m, y.rp.m", "x"),
+            ("SHOW TAG KEYS FROM y.z.m", "SHOW TAG KEYS FROM m", "db"),
+            ("SHOW REJECTS ON \"\"", "SHOW REJECTS ON \"\"", "db"),
+            ("DELETE FROM m", "DELETE FROM m", "db"),
+            ("DROP RETENTION POLICY p ON \"\"", "DROP RETENTION POLICY p ON \"\"", ""),
+            (
+                "CREATE CONTINUOUS QUERY q ON x BEGIN SELECT v INTO n FROM m END",
+                "CREATE CONTINUOUS QUERY q ON x BEGIN SELECT v INTO x..n FROM x..m END",
+                "x",
+            ),
+        ] {
+            let written = parse_statement(text).expect("parses");
+            let resolved = ResolvedStatement::new(written.clone(), "db", "rp");
+            assert_eq!((&*resolved.statement().to_string(), resolved.database()), (expected, database));
+            assert_eq!(resolved.written(), &written);
+        }
+    }
+}
