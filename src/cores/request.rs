@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardGroupId, TimeRange};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, TimeRange};
 use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ShardRef};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
@@ -94,7 +94,7 @@ pub enum CoreRequest {
     /// Lines for this database were refused on another core: the core keeps long bodies for it whole.
     WatchRejects(String),
     /// Asked of core 0: keeps lines that were refused.
-    KeepRejects(Vec<Reject>),
+    KeepRejects(Vec<(DatabaseId, Reject)>),
     /// Asked of core 0: the refused lines for a database, or all.
     Rejects {
         database: String,
@@ -302,7 +302,9 @@ impl CoreRequest {
             }
             Self::Catalog(request) => request.budget_bytes.min(1 << 20),
             Self::File(request) => request.bytes(),
-            Self::KeepRejects(rejects) => rejects.iter().map(|reject| reject.line.len() as u64 + 256).sum(),
+            Self::KeepRejects(rejects) => {
+                rejects.iter().map(|(_, reject)| reject.line.len() as u64 + 256).sum()
+            }
             Self::Adopt(entries) => entries.iter().map(|entry| entry.body.len() as u64).sum(),
             _ => return None,
         };

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
 use tidemark_engine::store::{ShardWrite, Step, Store, WriteOutcome};
@@ -83,7 +83,7 @@ pub trait NodeServices: 'static {
     fn remembered(&self, since_ms: i64) -> Remembered;
     /// Lines for a database were refused on another core. Without a way in for long bodies there is nothing to do.
     fn watch_rejects(&self, _database: &str) {}
-    fn keep_rejects(&self, rejects: Vec<Reject>);
+    fn keep_rejects(&self, rejects: Vec<(DatabaseId, Reject)>);
     fn rejects(&self, database: String) -> LocalFuture<Result<Vec<Reject>>>;
 }
 

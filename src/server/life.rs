@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::disk::uring::UringDisk;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{DatabaseId, NodeId};
 use tidemark_engine::scan::request::ShardRef;
 use tidemark_net::socket::draining::Draining;
 use tidemark_net::socket::tls::Tls;
@@ -169,7 +169,7 @@ impl CoreLife {
         calls.begin(writes, serving.executor.clone());
         above.start_subscriber(&serving, &config, self.subscriber_tls);
         if core.cores.this() == 0 {
-            above.keep_rejects_in(UringDisk::new(&self.data_folder), &runtime).await;
+            above.keep_rejects_in(UringDisk::new(&self.data_folder), &core.cores).await;
         }
         let shown = Shown::new(self.certificates);
         let stop = start_listening(&core, &serving, http_socket, unix, &shown)?;
@@ -246,8 +246,9 @@ impl Above {
     }
 
     /// A node that cannot keep them does all else.
-    async fn keep_rejects_in(&self, disk: UringDisk, runtime: &Runtime) {
-        match Rejects::open(disk, Rc::clone(&self.refused)).await.map(Rc::new) {
+    async fn keep_rejects_in(&self, disk: UringDisk, cores: &Cores) {
+        let runtime = cores.runtime();
+        match Rejects::open(disk, Rc::clone(&self.refused), cores.view().clone()).await.map(Rc::new) {
             Ok(rejects) => {
                 runtime.spawn(Priority::Control, Rc::clone(&rejects).run(runtime.clone()));
                 let _ = self.rejects.set(rejects);
@@ -388,7 +389,7 @@ impl NodeServices for Above {
         }
     }
 
-    fn keep_rejects(&self, rejects: Vec<Reject>) {
+    fn keep_rejects(&self, rejects: Vec<(DatabaseId, Reject)>) {
         self.refused.add(rejects);
     }
 

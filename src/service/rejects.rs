@@ -2,18 +2,26 @@
 //!
 //! Nothing here holds up a write: lines are gathered in memory and go to the disk together, every few seconds. What a crash takes of
 //! them is no data.
+//!
+//! A line belongs to a database id, not to a name. It is hidden as soon as this node's metadata lacks that id, and
+//! erased by the next periodic write. A node that was down during the drop does the same after it catches up.
+//!
+//! A journal record is a list of [`Reject`]s. Version 2 appends a list with the database id of each.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
+use tidemark_engine::model::DatabaseId;
 use tidemark_engine::model::coded::{bytes_of, whole};
+use tidemark_engine::wait::Gate;
 
 use crate::cores::Reject;
+use crate::meta::{Data, View};
 use crate::runtime::Runtime;
 
 const FOLDER: &str = "rejects";
@@ -31,7 +39,7 @@ const WRITE_EVERY: Duration = Duration::from_secs(2);
 /// Bytes gathered between two writes; what comes then is not kept.
 const GATHERED_BYTES_MAX: u64 = 1 << 20;
 
-/// Bytes told at once, the newest lines.
+/// Bytes of the newest lines that are held in memory to list them or to rewrite the journal.
 const TOLD_BYTES_MAX: u64 = 4 << 20;
 
 /// Records that go together.
@@ -39,28 +47,33 @@ struct Segment {
     /// Sequence of its first record.
     first: u64,
     newest_ns: i64,
+    /// The database ids of its lines, as in [`Entry`].
+    databases: BTreeSet<Option<DatabaseId>>,
 }
+
+/// A line with the id of its database. Records of version 1 have no ids.
+type Entry = (Option<DatabaseId>, Reject);
 
 /// Lines that are not on disk yet. They may come before the journal is open: other cores serve already.
 #[derive(Default)]
 pub struct Gathered {
-    rejects: RefCell<Vec<Reject>>,
+    rejects: RefCell<Vec<Entry>>,
     bytes: Cell<u64>,
 }
 
 impl Gathered {
-    pub fn add(&self, rejects: Vec<Reject>) {
-        for reject in rejects {
+    pub fn add(&self, rejects: Vec<(DatabaseId, Reject)>) {
+        for (database, reject) in rejects {
             let bytes = self.bytes.get() + bytes_in(&reject);
             if bytes > GATHERED_BYTES_MAX {
                 return;
             }
             self.bytes.set(bytes);
-            self.rejects.borrow_mut().push(reject);
+            self.rejects.borrow_mut().push((Some(database), reject));
         }
     }
 
-    fn take(&self) -> Vec<Reject> {
+    fn take(&self) -> Vec<Entry> {
         self.bytes.set(0);
         self.rejects.take()
     }
@@ -71,6 +84,9 @@ pub struct Rejects<D: Disk> {
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
     gathered: Rc<Gathered>,
+    view: View,
+    /// Keeps a reader from seeing the journal while it changes.
+    access: Gate,
 }
 
 fn options() -> JournalOptions {
@@ -82,12 +98,11 @@ fn bytes_in(reject: &Reject) -> u64 {
 }
 
 impl<D: Disk> Rejects<D> {
-    pub async fn open(disk: D, gathered: Rc<Gathered>) -> Result<Self> {
+    pub async fn open(disk: D, gathered: Rc<Gathered>, view: View) -> Result<Self> {
         let mut replay = Replay::open(disk.clone(), FOLDER, options()).await?;
         let mut segments = VecDeque::new();
         while let Some(record) = replay.next().await? {
-            let newest_ns = rejects_of(record.body).iter().map(|reject| reject.time_ns).max().unwrap_or(0);
-            note(&mut segments, record.segment.first, newest_ns);
+            note(&mut segments, record.segment.first, &decode(record.body));
         }
         let (journal, report) = replay.finish(0).await?;
         for damage in &report.damages {
@@ -98,7 +113,7 @@ impl<D: Disk> Rejects<D> {
                 "refused lines are damaged"
             );
         }
-        Ok(Self { disk, journal, segments: RefCell::new(segments), gathered })
+        Ok(Self { disk, journal, segments: RefCell::new(segments), gathered, view, access: Gate::new() })
     }
 
     /// Writes what is gathered and gives up what is old, until the core ends.
@@ -112,13 +127,16 @@ impl<D: Disk> Rejects<D> {
     }
 
     async fn write(&self, now_ns: i64) -> Result<()> {
-        let gathered = self.gathered.take();
-        if let Some(newest) = gathered.iter().map(|reject| reject.time_ns).max() {
+        let _inside = self.access.enter().await;
+        let meta = self.view.current();
+        let gathered = surviving(self.gathered.take(), &meta);
+        if !gathered.is_empty() {
             let mut record = Record::new();
-            record.extend_from_slice(&bytes_of(&gathered));
+            record.extend_from_slice(&encode(&gathered));
             let appended = self.journal.append_record(record).await?;
-            note(&mut self.segments.borrow_mut(), appended.segment.first, newest);
+            note(&mut self.segments.borrow_mut(), appended.segment.first, &gathered);
         }
+        self.erase_dropped(&meta, now_ns).await?;
         let is_superfluous = |oldest: &Segment| {
             oldest.newest_ns < now_ns - AGE_MAX_NS || self.journal.live_bytes() > BYTES_MAX - SEGMENT_BYTES
         };
@@ -133,25 +151,44 @@ impl<D: Disk> Rejects<D> {
         Ok(())
     }
 
-    /// Those for a database, or all: the newest first.
+    /// Rewrites the journal if it has lines of a dropped database or lines without an id. The rewrite is atomic,
+    /// and keeps the newest [`TOLD_BYTES_MAX`] bytes of the other lines.
+    async fn erase_dropped(&self, meta: &Data, now_ns: i64) -> Result<()> {
+        let is_stale = |id: &Option<DatabaseId>| id.is_none_or(|id| is_dropped(id, meta));
+        if !self.segments.borrow().iter().any(|segment| segment.databases.iter().any(is_stale)) {
+            return Ok(());
+        }
+        let entries = Vec::from(self.read(meta, now_ns, |_| true).await?.entries);
+        let first = self.journal.next_sequence();
+        self.journal.rewrite(&[&encode(&entries)]).await?;
+        let mut segments = self.segments.borrow_mut();
+        segments.clear();
+        note(&mut segments, first, &entries);
+        Ok(())
+    }
+
+    /// Returns the lines of a database, newest first. The empty name stands for all databases.
     pub async fn list(&self, database: &str, now_ns: i64) -> Result<Vec<Reject>> {
-        let is_wanted = |reject: &Reject| {
-            (database.is_empty() || reject.database == database) && reject.time_ns >= now_ns - AGE_MAX_NS
+        let _inside = self.access.enter().await;
+        let meta = self.view.current();
+        let is_wanted = |(id, reject): &Entry| {
+            (database.is_empty() || reject.database == database)
+                && meta.database(&reject.database).is_some_and(|current| Some(current.id) == *id)
         };
-        let (mut found, mut bytes) = (VecDeque::new(), 0);
-        let mut take = |reject: Reject| {
-            bytes += bytes_in(&reject);
-            found.push_front(reject);
-            while bytes > TOLD_BYTES_MAX {
-                bytes -= found.pop_back().as_ref().map_or(bytes, bytes_in);
-            }
-        };
+        let mut found = self.read(&meta, now_ns, is_wanted).await?;
+        found.extend(self.gathered.rejects.borrow().iter().filter(|entry| is_wanted(entry)).cloned());
+        Ok(found.entries.into_iter().rev().map(|(_, reject)| reject).collect())
+    }
+
+    /// Reads the newest wanted lines from the journal, except expired ones and those of dropped databases.
+    async fn read(&self, meta: &Data, now_ns: i64, is_wanted: impl Fn(&Entry) -> bool) -> Result<Newest> {
+        let mut found = Newest::default();
         let mut replay = Replay::open(self.disk.clone(), FOLDER, options()).await?;
         while let Some(record) = replay.next().await? {
-            rejects_of(record.body).into_iter().filter(is_wanted).for_each(&mut take);
+            let entries = surviving(decode(record.body), meta).into_iter();
+            found.extend(entries.filter(|entry| entry.1.time_ns >= now_ns - AGE_MAX_NS && is_wanted(entry)));
         }
-        self.gathered.rejects.borrow().iter().filter(|reject| is_wanted(reject)).cloned().for_each(&mut take);
-        Ok(found.into())
+        Ok(found)
     }
 
     pub async fn close(&self, now_ns: i64) -> Result<()> {
@@ -160,14 +197,65 @@ impl<D: Disk> Rejects<D> {
     }
 }
 
-fn rejects_of(body: &[u8]) -> Vec<Reject> {
-    whole(body).unwrap_or_default()
+/// The last [`TOLD_BYTES_MAX`] bytes of a sequence of lines, oldest first.
+#[derive(Default)]
+struct Newest {
+    entries: VecDeque<Entry>,
+    bytes: u64,
 }
 
-fn note(segments: &mut VecDeque<Segment>, first: u64, newest_ns: i64) {
+impl Newest {
+    fn extend(&mut self, entries: impl Iterator<Item = Entry>) {
+        for entry in entries {
+            self.bytes += bytes_in(&entry.1);
+            self.entries.push_back(entry);
+            while self.bytes > TOLD_BYTES_MAX
+                && let Some((_, oldest)) = self.entries.pop_front()
+            {
+                self.bytes -= bytes_in(&oldest);
+            }
+        }
+    }
+}
+
+/// An id that the metadata has not assigned yet is not dropped: the metadata is behind.
+fn is_dropped(id: DatabaseId, meta: &Data) -> bool {
+    id.0 <= meta.last_id && meta.database_by_id(id).is_none()
+}
+
+/// Removes the lines of dropped databases. A line without an id gets the id that its database name has now.
+fn surviving(mut entries: Vec<Entry>, meta: &Data) -> Vec<Entry> {
+    entries.retain_mut(|(id, reject)| {
+        *id = id.or_else(|| Some(meta.database(&reject.database)?.id));
+        id.is_some_and(|id| !is_dropped(id, meta))
+    });
+    entries
+}
+
+fn encode(entries: &[Entry]) -> Vec<u8> {
+    let lists: (Vec<Reject>, Vec<DatabaseId>) =
+        entries.iter().filter_map(|(id, reject)| Some((reject.clone(), (*id)?))).unzip();
+    bytes_of(&lists)
+}
+
+/// Returns no lines for a malformed record.
+fn decode(body: &[u8]) -> Vec<Entry> {
+    if let Ok((rejects, ids)) = whole::<(Vec<Reject>, Vec<DatabaseId>)>(body) {
+        return ids.into_iter().map(Some).zip(rejects).collect();
+    }
+    whole::<Vec<Reject>>(body).unwrap_or_default().into_iter().map(|reject| (None, reject)).collect()
+}
+
+/// Records that the segment which starts at sequence `first` holds these lines.
+fn note(segments: &mut VecDeque<Segment>, first: u64, entries: &[Entry]) {
+    let newest_ns = entries.iter().map(|(_, reject)| reject.time_ns).max().unwrap_or(0);
+    let databases = entries.iter().map(|(id, _)| *id);
     match segments.back_mut() {
-        Some(segment) if segment.first == first => segment.newest_ns = segment.newest_ns.max(newest_ns),
-        _ => segments.push_back(Segment { first, newest_ns }),
+        Some(segment) if segment.first == first => {
+            segment.newest_ns = segment.newest_ns.max(newest_ns);
+            segment.databases.extend(databases);
+        }
+        _ => segments.push_back(Segment { first, newest_ns, databases: databases.collect() }),
     }
 }
 
@@ -176,11 +264,31 @@ mod tests {
     use tidemark_engine::disk::sim::SimDisk;
 
     use super::*;
+    use crate::meta::Command;
+    use crate::meta::apply::apply;
     use crate::runtime::sim::Simulation;
 
-    fn reject(time_ns: i64, database: &str, line: String) -> Reject {
+    fn create(name: &str) -> Command {
+        Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: false }
+    }
+
+    fn change(view: &View, commands: &[Command]) {
+        let mut meta = Data::clone(&view.current());
+        commands.iter().for_each(|command| _ = apply(&mut meta, command).expect("applies"));
+        view.install(meta.into());
+    }
+
+    /// Returns metadata with the databases `a` and `b`.
+    fn view() -> View {
+        let view = View::default();
+        change(&view, &[create("a"), create("b")]);
+        view
+    }
+
+    fn reject(time_ns: i64, database: &str, line: String) -> (DatabaseId, Reject) {
+        let id = view().current().database(database).expect("a or b").id;
         let (database, reason, sender) = (database.to_owned(), "why".to_owned(), "me".to_owned());
-        Reject {
+        let reject = Reject {
             time_ns,
             database,
             retention_policy: String::new(),
@@ -188,7 +296,8 @@ mod tests {
             sender,
             reason,
             line,
-        }
+        };
+        (id, reject)
     }
 
     async fn lines(rejects: &Rejects<SimDisk>, database: &str, now: i64) -> Vec<String> {
@@ -202,11 +311,11 @@ mod tests {
             let disk = SimDisk::new(1);
             let gathered = Rc::<Gathered>::default();
             gathered.add(vec![reject(1, "a", "one".into())]);
-            let rejects = Rejects::open(disk.clone(), Rc::clone(&gathered)).await.expect("it opens");
+            let rejects = Rejects::open(disk.clone(), Rc::clone(&gathered), view()).await.expect("it opens");
             gathered.add(vec![reject(2, "b", "two".into())]);
             assert_eq!(lines(&rejects, "", 3).await, ["two", "one"], "also before they are written");
             rejects.close(3).await.expect("written");
-            let rejects = Rejects::open(disk, Rc::clone(&gathered)).await.expect("it opens");
+            let rejects = Rejects::open(disk, Rc::clone(&gathered), view()).await.expect("it opens");
             gathered.add(vec![reject(AGE_MAX_NS, "a", "three".into())]);
             rejects.write(AGE_MAX_NS).await.expect("written");
             assert_eq!(lines(&rejects, "a", AGE_MAX_NS).await, ["three", "one"]);
@@ -220,7 +329,7 @@ mod tests {
     fn the_oldest_make_room() {
         let simulation = Simulation::new(1);
         simulation.block_on(async move {
-            let rejects = Rejects::open(SimDisk::new(1), Rc::default()).await.expect("it opens");
+            let rejects = Rejects::open(SimDisk::new(1), Rc::default(), view()).await.expect("it opens");
             for at in 0..40 {
                 rejects.gathered.add(vec![reject(at, "a", format!("{at}{}", "x".repeat(900_000)))]);
                 rejects.write(at).await.expect("written");
@@ -228,6 +337,40 @@ mod tests {
             }
             let kept = lines(&rejects, "a", 40).await;
             assert!(kept.len() >= 3 && kept[0].starts_with("39x"), "{}", kept.len());
+        });
+    }
+
+    #[test]
+    fn lines_of_a_dropped_database_are_hidden_at_once_and_then_erased() {
+        Simulation::new(1).block_on(async move {
+            let (disk, current) = (SimDisk::new(1), view());
+            let rejects = Rejects::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
+            // Records of version 1 have no ids.
+            let mut record = Record::new();
+            record.extend_from_slice(&bytes_of(&vec![
+                reject(1, "a", "a1".into()).1,
+                reject(1, "b", "b1".into()).1,
+            ]));
+            rejects.journal.append_record(record).await.expect("written");
+            rejects.journal.close().await.expect("closed");
+            let rejects = Rejects::open(disk.clone(), Rc::default(), current.clone()).await.expect("opens");
+            assert_eq!(lines(&rejects, "", 1).await, ["b1", "a1"]);
+            rejects.gathered.add(vec![reject(2, "a", "a2".into()), reject(2, "b", "b2".into())]);
+            rejects.write(2).await.expect("written");
+            rejects.gathered.add(vec![reject(3, "a", "a3".into())]);
+
+            change(&current, &[Command::DropDatabase { name: "a".into() }, create("a")]);
+            assert_eq!(lines(&rejects, "", 3).await, ["b2", "b1"]);
+            rejects.write(3).await.expect("written");
+            rejects.gathered.add(vec![reject(4, "b", "b4".into())]);
+            rejects.close(4).await.expect("written");
+
+            // Metadata that is behind erases nothing.
+            let rejects = Rejects::open(disk.clone(), Rc::default(), View::default()).await.expect("opens");
+            rejects.close(4).await.expect("written");
+            // With the metadata from before the drop, any line that was only hidden would be listed.
+            let rejects = Rejects::open(disk, Rc::default(), view()).await.expect("opens");
+            assert_eq!(lines(&rejects, "", 4).await, ["b4", "b2", "b1"]);
         });
     }
 }

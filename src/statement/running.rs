@@ -191,6 +191,8 @@ impl Queries {
                 None => silent.push(name_of(node).to_owned()),
             }
         }
+        // Another node may not have applied a drop yet.
+        found.retain(|reject| data.database(&reject.database).is_some());
         found.sort_by_key(|reject| std::cmp::Reverse(reject.time_ns));
         Ok(Rejects { rejects: found, silent })
     }

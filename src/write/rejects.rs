@@ -3,16 +3,18 @@
 //! Whoever takes writes says how each went. What was refused waits here, within bounds, until a task of its own has looked through it line
 //! by line, long after the sender has his answer; core 0 keeps what it finds. One per core; ends with the writer it belongs to.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::future::Future;
 use std::rc::Rc;
 
+use tidemark_engine::model::DatabaseId;
 use tidemark_net::socket::Peer;
 
 use super::refused::{RefusedLine, refused_lines, refused_points};
 use super::{Consistency, WriteError, WriteRequest, Written};
 use crate::cores::{CoreRequest, Cores, Reject};
 use crate::line_protocol::{Points, Precision};
+use crate::meta::View;
 
 /// Bytes of a body that are looked through.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -67,6 +69,8 @@ struct Waiting {
     content: Content,
     senders: Senders,
     database: String,
+    /// The id that the name had at the time of the write; `None` if there was no such database.
+    database_id: Option<DatabaseId>,
     retention_policy: String,
     precision: Precision,
     now: i64,
@@ -90,13 +94,15 @@ pub struct Rejects {
     sender: flume::Sender<Waiting>,
     waiting: flume::Receiver<Waiting>,
     bytes: Rc<Cell<usize>>,
+    /// Set by [`Rejects::look_through`], before the core accepts writes.
+    view: Rc<OnceCell<View>>,
 }
 
 impl Default for Rejects {
     fn default() -> Self {
         // Bounded by its bytes.
         let (sender, waiting) = flume::unbounded();
-        Self { sender, waiting, bytes: Rc::default() }
+        Self { sender, waiting, bytes: Rc::default(), view: Rc::default() }
     }
 }
 
@@ -158,6 +164,7 @@ impl Rejects {
             content,
             senders,
             database: request.database.to_owned(),
+            database_id: self.view.get().and_then(|view| Some(view.current().database(request.database)?.id)),
             retention_policy: request.retention_policy.to_owned(),
             precision: request.precision,
             now: request.now,
@@ -170,6 +177,7 @@ impl Rejects {
 
     /// Looks through what waits, until nobody can add to it any more.
     pub fn look_through(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
+        self.view.get_or_init(|| cores.view().clone());
         let waiting = self.waiting.clone();
         async move {
             while let Ok(first) = waiting.recv_async().await {
@@ -188,7 +196,8 @@ impl Rejects {
 
 impl Waiting {
     /// What was refused of it.
-    async fn look(self, cores: &Cores) -> Vec<Reject> {
+    async fn look(self, cores: &Cores) -> Vec<(DatabaseId, Reject)> {
+        let Some(database_id) = self.database_id else { return Vec::new() };
         let request = WriteRequest {
             database: &self.database,
             retention_policy: &self.retention_policy,
@@ -212,7 +221,7 @@ impl Waiting {
             reason: line.reason,
             line: line.text,
         });
-        rejects.collect()
+        rejects.map(|reject| (database_id, reject)).collect()
     }
 }
 

@@ -136,6 +136,38 @@ fn refused_lines_are_for_those_who_may_write() {
     assert!(rejects(&client, &[("Authorization", "Token w:w")], "db").is_empty());
 }
 
+/// Returns whether a file of the node's rejects journal contains `text`.
+fn is_on_disk(node: &Node, text: &str) -> bool {
+    let files = std::fs::read_dir(node.data().join("data/rejects")).into_iter().flatten().flatten();
+    let mut contents = files.filter_map(|file| std::fs::read(file.path()).ok());
+    contents.any(|bytes| bytes.windows(text.len()).any(|window| window == text.as_bytes()))
+}
+
+#[test]
+fn rejected_lines_are_dropped_with_their_database_on_every_node() {
+    let first = Node::start_member("");
+    let mut second = Node::start_member(&first.bind_address);
+    let client = first.client();
+    client.query("", "CREATE DATABASE db; CREATE DATABASE other");
+    for (node, database, line) in
+        [(&first, "db", "Q1zX7"), (&second, "db", "W2yV8"), (&first, "other", "E3uT9")]
+    {
+        assert_eq!(node.client().write(&format!("db={database}"), line).status, 400);
+        wait_until("the line is stored", || is_on_disk(node, line));
+    }
+
+    // The second node only sees the result: a database of the same name.
+    second.stop();
+    let response = client.query("", "DROP DATABASE db; CREATE DATABASE db");
+    assert!(!response.contains("error"), "{response}");
+    assert_eq!(rejects(&client, &[], "db"), Vec::<[String; 4]>::new());
+    second.start_again();
+
+    wait_until("the lines are erased", || !is_on_disk(&first, "Q1zX7") && !is_on_disk(&second, "W2yV8"));
+    assert_eq!(rejects(&second.client(), &[], "db"), Vec::<[String; 4]>::new());
+    assert_eq!(rejects(&client, &[], "other").len(), 1);
+}
+
 /// The section of a listener.
 fn listener(kind: &str, port: u16, rest: &str) -> String {
     format!(

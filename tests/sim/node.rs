@@ -30,7 +30,7 @@ use tidemark::statement::executor::{Asked, Executor};
 use tidemark::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{DatabaseId, NodeId};
 use tidemark_engine::scan::request::ShardRef;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::sim::Network;
@@ -156,7 +156,7 @@ impl NodeServices for Above {
         Remembered::default()
     }
 
-    fn keep_rejects(&self, _: Vec<Reject>) {}
+    fn keep_rejects(&self, _: Vec<(DatabaseId, Reject)>) {}
 
     fn rejects(&self, _: String) -> LocalFuture<tidemark_engine::Result<Vec<Reject>>> {
         Box::pin(async { Ok(Vec::new()) })
