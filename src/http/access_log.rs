@@ -8,6 +8,7 @@ use tidemark_net::http1::{Answer, answer_length};
 
 use super::{Head, Parameters};
 use crate::config;
+use crate::influxql::{REDACTED, has_secret_clause, redact_passwords, redact_url};
 
 /// Where lines go: to a thread that writes them. A full queue drops lines, never delays a request.
 #[derive(Clone)]
@@ -61,17 +62,20 @@ fn line(head: &Head, reply: &Response<Answer>, now_ns: i64, took_ns: u64) -> Str
         user => user.to_owned(),
     };
     let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");
+    // A statement and its bound parameters may be split between the URL and the form.
+    let mut fields = head.parameters.iter().chain(head.form.get().into_iter().flat_map(Parameters::iter));
+    let binds_secret = fields.any(|(name, value)| name == "q" && has_secret_clause(value));
     let mut line = format!(
         "{} - {} [{time}] \"{} {} {:?}{}\" {} {} \"{}\" \"{}\" {} {}",
         from(head),
         or_dash(&user),
         head.parts.method,
-        target(head.parts.uri.path(), &head.parameters),
+        target(head.parts.uri.path(), &head.parameters, binds_secret),
         head.parts.version,
-        head.form.get().map(form).unwrap_or_default(),
+        head.form.get().map(|fields| form(fields, binds_secret)).unwrap_or_default(),
         reply.status().as_u16(),
         answer_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
-        or_dash(head.header(header::REFERER)),
+        or_dash(&redact_url(head.header(header::REFERER))),
         or_dash(head.header(header::USER_AGENT)),
         head.request_id.to_str().unwrap_or("-"),
         took_ns / 1000,
@@ -89,18 +93,19 @@ fn from(head: &Head) -> String {
 }
 
 /// The fields of a form, passwords taken out.
-fn form(parameters: &Parameters) -> String {
-    let fields = parameters
-        .iter()
-        .map(|(name, value)| format!("'{}': '{}'", one_line(name), one_line(&shown(name, value))));
+fn form(parameters: &Parameters, binds_secret: bool) -> String {
+    let fields = parameters.iter().map(|(name, value)| {
+        format!("'{}': '{}'", one_line(name), one_line(&shown(name, value, binds_secret)))
+    });
     format!(" {{{}}}", fields.collect::<Vec<_>>().join(", "))
 }
 
 /// A parameter's value as it may be logged.
-fn shown(name: &str, value: &str) -> String {
+fn shown(name: &str, value: &str, binds_secret: bool) -> String {
     let mut shown = match name {
-        "p" => "[REDACTED]".to_owned(),
-        "q" => redact(value),
+        "p" => REDACTED.to_owned(),
+        "params" if binds_secret => REDACTED.to_owned(),
+        "q" => redact_passwords(value),
         _ => value.to_owned(),
     };
     truncate(&mut shown);
@@ -108,11 +113,11 @@ fn shown(name: &str, value: &str) -> String {
 }
 
 /// Path and parameters, passwords taken out.
-fn target(path: &str, parameters: &Parameters) -> String {
+fn target(path: &str, parameters: &Parameters, binds_secret: bool) -> String {
     let mut text = path.to_owned();
     let mut separator = '?';
     for (name, value) in parameters.iter() {
-        let _ = write!(text, "{separator}{}={}", encode(name), encode(&shown(name, value)));
+        let _ = write!(text, "{separator}{}={}", encode(name), encode(&shown(name, value, binds_secret)));
         separator = '&';
     }
     truncate(&mut text);
@@ -126,44 +131,6 @@ fn truncate(text: &mut String) {
         text.truncate(text.floor_char_boundary(BYTES_MAX));
         text.push_str("...");
     }
-}
-
-/// Takes passwords out of a statement: `WITH PASSWORD '…'` and `SET PASSWORD FOR … = '…'`.
-pub fn redact(statement: &str) -> String {
-    let lower = statement.to_ascii_lowercase();
-    let mut out = String::with_capacity(statement.len());
-    let mut at = 0;
-    while let Some(found) = lower[at..].find("password") {
-        let from = at + found;
-        let Some(quote) = statement[from..].find('\'').map(|quote| from + quote) else { break };
-        // A statement in between ends the search: its quotes are its own.
-        if statement[from..quote].contains(';') {
-            out.push_str(&statement[at..from + "password".len()]);
-            at = from + "password".len();
-            continue;
-        }
-        let end = end_of_string(statement, quote + 1);
-        out.push_str(&statement[at..quote]);
-        out.push_str("[REDACTED]");
-        at = end;
-    }
-    out.push_str(&statement[at..]);
-    out
-}
-
-/// Just behind the closing quote of a string that begins at `from`.
-fn end_of_string(text: &str, from: usize) -> usize {
-    let bytes = text.as_bytes();
-    let mut at = from;
-    while at < bytes.len() {
-        match bytes[at] {
-            b'\\' => at += 1,
-            b'\'' => return at + 1,
-            _ => {}
-        }
-        at += 1;
-    }
-    text.len()
 }
 
 fn encode(text: &str) -> String {
@@ -190,22 +157,10 @@ mod tests {
 
     #[test]
     fn passwords_never_reach_the_log() {
-        for (text, want) in [
-            (
-                "CREATE USER a WITH PASSWORD 's3c\\'ret' WITH ALL PRIVILEGES",
-                "CREATE USER a WITH PASSWORD [REDACTED] WITH ALL PRIVILEGES",
-            ),
-            ("set password for \"a\" = 'x'; show users", "set password for \"a\" = [REDACTED]; show users"),
-            ("create user a with password 'open", "create user a with password [REDACTED]"),
-            ("select password from t; select 'a'", "select password from t; select 'a'"),
-            ("select 1", "select 1"),
-        ] {
-            assert_eq!(redact(text), want);
-        }
         let parameters = Parameters::parse("u=me&p=secret&db=x y");
-        assert_eq!(target("/query", &parameters), "/query?u=me&p=%5BREDACTED%5D&db=x+y");
+        assert_eq!(target("/query", &parameters, false), "/query?u=me&p=%5BREDACTED%5D&db=x+y");
         let parameters = Parameters::parse("p=secret&q=SET+PASSWORD+FOR+a+%3D+'x'");
-        assert_eq!(form(&parameters), " {'p': '[REDACTED]', 'q': 'SET PASSWORD FOR a = [REDACTED]'}");
+        assert_eq!(form(&parameters, false), " {'p': '[REDACTED]', 'q': 'SET PASSWORD FOR a = [REDACTED]'}");
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! The canonical text of every node, which parses back to an equal node.
 //!
 //! It is InfluxDB's text where that is faithful. It differs where InfluxDB's loses something: numbers keep all their
-//! digits (at least three after the point). Passwords are never shown.
+//! digits (at least three after the point). Passwords of users and URLs are never shown.
 
 use std::fmt::{Display, Formatter, Result, Write};
 
 use super::ast::*;
 use super::duration::{SECOND, format_duration, format_duration_go};
+use super::redact::redact_url;
 use super::scanner::{is_name_char, is_name_start};
 use super::token::Token;
 
@@ -149,7 +150,7 @@ impl Display for Statement {
                     quote_ident(&create.retention_policy),
                     create.mode.name()
                 )?;
-                list(f, create.destinations.iter().map(|text| quote_string(text)))
+                list(f, create.destinations.iter().map(|url| quote_string(&redact_url(url))))
             }
             Self::DropSubscription { name, database, retention_policy } => {
                 let [name, database, policy] =

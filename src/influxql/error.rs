@@ -1,9 +1,12 @@
 //! Why a text is not InfluxQL, in InfluxDB's wording. Clients see `error parsing query: ` before it.
 
+use super::redact::{REDACTED, redact_url};
 use super::token::{Lexeme, Position};
 
 /// Bytes of an error text, about. Statements may have megabytes, and some errors repeat what they are about.
 const TEXT_BYTES_MAX: usize = 1_000;
+
+const FOUND: &str = "found ";
 
 /// A text for an error, cut where it would say no more than its beginning does.
 pub fn shortened(mut text: String) -> String {
@@ -17,23 +20,39 @@ pub fn shortened(mut text: String) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParseError {
     message: String,
+    /// The position of the token that the message quotes, and the length of the quotation.
+    found: Option<(Position, usize)>,
 }
 
 impl ParseError {
     /// `found X, expected A, B at line L, char C`.
     pub(super) fn expected(found: &Lexeme, expected: &[&str]) -> Self {
-        let found_text = shortened(found.found().to_owned());
-        let message = format!("found {found_text}, expected {}", expected.join(", "));
-        Self::at(found.position, &message)
+        let text = found.found();
+        let text = shortened(if text.contains("://") { redact_url(text) } else { text.to_owned() });
+        let message = format!("{FOUND}{text}, expected {}", expected.join(", "));
+        Self { found: Some((found.position, text.len())), ..Self::at(found.position, &message) }
+    }
+
+    /// Hides the token that the message quotes if it is at one of these positions.
+    pub(super) fn without_secrets(mut self, secrets: &[Position]) -> Self {
+        if let Some((_, length)) = self.found.take().filter(|(position, _)| secrets.contains(position)) {
+            // A long message was cut within the quotation.
+            let rest = self.message.get(FOUND.len() + length..).filter(|rest| rest.starts_with(", expected"));
+            self.message = format!("{FOUND}{REDACTED}{}", rest.unwrap_or_default());
+        }
+        self
     }
 
     pub(super) fn at(position: Position, message: &str) -> Self {
         let message = shortened(message.to_owned());
-        Self { message: format!("{message} at line {}, char {}", position.line + 1, position.char + 1) }
+        Self {
+            message: format!("{message} at line {}, char {}", position.line + 1, position.char + 1),
+            found: None,
+        }
     }
 
     pub(super) fn new(message: impl Into<String>) -> Self {
-        Self { message: shortened(message.into()) }
+        Self { message: shortened(message.into()), found: None }
     }
 
     pub fn message(&self) -> &str {

@@ -27,7 +27,7 @@ pub use error::{ParseError, shortened};
 pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
 pub use parser::{parse_expr, parse_query, parse_statement};
-pub use redact::redact_passwords;
+pub use redact::{REDACTED, has_secret_clause, redact_passwords, redact_url};
 pub use resolve::ResolvedStatement;
 
 /// For fuzzing: any text is parsed or refused, and what is parsed is written as text that parses to the same.
@@ -36,7 +36,13 @@ pub fn fuzz(text: &str) {
     let Ok(query) = parse_query(text, &Parameters::new()) else { return };
     for statement in &query.statements {
         // Passwords are not written, and a pattern with a line break has no literal.
-        let hidden = matches!(statement, Statement::CreateUser { .. } | Statement::SetPassword { .. });
+        let hidden = match statement {
+            Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
+            Statement::CreateSubscription(create) => {
+                create.destinations.iter().any(|url| redact_url(url) != *url)
+            }
+            _ => false,
+        };
         if !hidden {
             let text = statement.to_string();
             assert_eq!(

@@ -1,50 +1,180 @@
-//! Passwords out of query texts, before a text reaches a log or a list of running queries.
+//! Removes passwords from query text and URLs before they reach a log, an error or a history file.
+//!
+//! The text may be malformed: a typing error next to a password must not reveal it. Where the end of a secret is
+//! uncertain, more is hidden. A parsed statement needs none of this, because its `Display` prints no secrets.
 
-use super::scanner::Scanner;
+use std::ops::Range;
+
+use super::scanner::{Scanner, is_name_char};
+use super::spans::{Span, SpanKind, spans};
 use super::token::Token;
 
-/// The text with `[REDACTED]` in place of every password. A text that is no InfluxQL is redacted as well as it
-/// goes: a string that is never closed hides all that follows.
+/// What is shown in place of a secret.
+pub const REDACTED: &str = "[REDACTED]";
+
+/// The longest text that is split into tokens, which takes about a millisecond. In a longer one, everything that
+/// follows the first possible secret is hidden.
+const SCANNED_BYTES_MAX: usize = 32 << 10;
+
+/// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
 pub fn redact_passwords(text: &str) -> String {
-    let mut scanner = Scanner::new(text);
-    let mut out = String::with_capacity(text.len());
-    let mut copied = 0;
-    let mut state = State::Elsewhere;
-    loop {
-        let start = scanner.offset();
-        let lexeme = scanner.scan();
-        state = match (state, lexeme.token) {
-            (_, Token::End) => break,
-            (state, Token::Space | Token::Comment) => state,
-            (State::Elsewhere, Token::Password) => State::Password,
-            (State::Password, Token::For) => State::For,
-            (State::For, Token::Equal) => State::Password,
-            // Whatever the user's name is, it ends at the equals sign.
-            (State::For, token) if token != Token::Semicolon => State::For,
-            (State::Password, Token::Semicolon) => State::Elsewhere,
-            (State::Password, token) => {
-                out.push_str(&text[copied..start]);
-                out.push_str("[REDACTED]");
-                copied = scanner.offset();
-                if matches!(token, Token::BadString | Token::BadEscape) {
-                    return out;
-                }
-                State::Elsewhere
-            }
-            _ => State::Elsewhere,
-        };
+    let mut secrets = in_urls(text);
+    let lower = text.to_ascii_lowercase();
+    match first_secret_clause(&lower) {
+        None => {}
+        Some(start) if text.len() > SCANNED_BYTES_MAX => secrets.push(start..text.len()),
+        Some(_) => {
+            let spans = spans(text);
+            secrets.extend(user_passwords(text, &lower, &spans));
+            secrets.extend(in_destinations(&lower, &spans));
+        }
     }
-    out.push_str(&text[copied..]);
-    out
+    replaced(text, secrets)
 }
 
-#[derive(Clone, Copy)]
-enum State {
-    Elsewhere,
-    /// The next token is the password, or `FOR`.
-    Password,
-    /// After `PASSWORD FOR`, before `=`.
-    For,
+/// Returns the URL with [`REDACTED`] in place of its password and of its `p` parameter. The URL may be invalid.
+pub fn redact_url(url: &str) -> String {
+    replaced(url, in_url(url, 0..url.len()))
+}
+
+/// Returns whether the text may have a clause that takes a secret, as a literal or as a bound parameter.
+pub fn has_secret_clause(text: &str) -> bool {
+    first_secret_clause(&text.to_ascii_lowercase()).is_some()
+}
+
+/// Returns the offset after the first word that may introduce a secret.
+fn first_secret_clause(lower: &str) -> Option<usize> {
+    ["password", "destinations"].into_iter().filter_map(|word| Some(lower.find(word)? + word.len())).min()
+}
+
+/// Replaces the ranges, which may overlap.
+fn replaced(text: &str, mut secrets: Vec<Range<usize>>) -> String {
+    secrets.sort_unstable_by_key(|secret| secret.start);
+    let mut out = String::with_capacity(text.len());
+    let mut copied = 0;
+    for secret in secrets.into_iter().filter(|secret| !secret.is_empty()) {
+        if secret.start >= copied {
+            out.push_str(&text[copied..secret.start]);
+            out.push_str(REDACTED);
+        }
+        copied = copied.max(secret.end);
+    }
+    out + &text[copied..]
+}
+
+/// Finds the secrets of the URL at `text[url]`.
+fn in_url(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
+    let scheme = text[url.clone()].split_once("://").filter(|(scheme, _)| !scheme.contains([':', '@']));
+    let start = url.start + scheme.map_or(0, |(scheme, _)| scheme.len() + "://".len());
+    let rest = &text[start..url.end];
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    // Otherwise the authority may have ended at an unescaped `/`, `?` or `#` of the password.
+    let is_complete = has_port || !authority.contains([':', '@']);
+    let mut secrets = Vec::new();
+    if let Some(end) = if is_complete { authority.rfind('@') } else { rest.rfind('@') } {
+        // A name without a password is often a token.
+        secrets.push(start + rest[..end].find(':').map_or(0, |colon| colon + 1)..start + end);
+    }
+    if let Some((before, query)) = rest.split_once('?') {
+        let mut at = start + before.len() + 1;
+        for parameter in query.split('&') {
+            if parameter.starts_with("p=") {
+                secrets.push(at + "p=".len()..at + parameter.len());
+            }
+            at += parameter.len() + 1;
+        }
+    }
+    secrets
+}
+
+/// Finds the secrets of all URLs with a scheme. A quoted URL ends at its closing quote, any other at white space.
+fn in_urls(text: &str) -> Vec<Range<usize>> {
+    let (mut secrets, mut at) = (Vec::new(), 0);
+    while let Some(found) = text[at..].find("://").map(|found| at + found) {
+        let before = text[at..found].trim_end_matches(|char: char| char.is_ascii_alphanumeric());
+        let quote = before.chars().next_back().filter(|char| matches!(char, '\'' | '"'));
+        let mut is_escaped = false;
+        let length = text[found..].find(|char: char| {
+            let is_end = !is_escaped && quote.map_or(char.is_whitespace(), |quote| char == quote);
+            is_escaped = !is_escaped && char == '\\';
+            is_end
+        });
+        at = length.map_or(text.len(), |length| found + length);
+        secrets.extend(in_url(text, found..at));
+    }
+    secrets
+}
+
+/// Finds the secrets of subscription destinations, which may lack a scheme.
+fn in_destinations(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
+    let (mut secrets, mut is_inside) = (Vec::new(), false);
+    for Span { range, kind } in spans {
+        match kind {
+            SpanKind::Keyword => is_inside |= &lower[range.clone()] == "destinations",
+            SpanKind::Semicolon => is_inside = false,
+            SpanKind::String | SpanKind::QuotedName if is_inside => {
+                secrets.extend(in_url(lower, range.start + 1..range.end - 1));
+            }
+            _ => {}
+        }
+    }
+    secrets
+}
+
+/// Finds what follows the keyword `PASSWORD`. After `WITH` or `SET` the word also counts inside a comment or a
+/// string, because a stray quote may have opened that string.
+fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
+    let mut secrets: Vec<Range<usize>> = Vec::new();
+    for (start, word) in lower.match_indices("password") {
+        let end = start + word.len();
+        if secrets.last().is_some_and(|last| start < last.end) {
+            continue;
+        }
+        let is_keyword = spans
+            .binary_search_by_key(&start, |span| span.range.start)
+            .is_ok_and(|at| spans[at].kind == SpanKind::Keyword);
+        let before = lower[..start].trim_end();
+        let previous_word = &before[before.trim_end_matches(is_name_char).len()..];
+        let is_clause = matches!(previous_word, "with" | "set") && !lower[end..].starts_with(is_name_char);
+        if is_keyword || is_clause {
+            let secret = password_at(&text[end..]);
+            secrets.push(end + secret.start..end + secret.end);
+        }
+    }
+    secrets
+}
+
+/// Returns the range of the password in `[FOR name] [=] 'password'`. Unless that is a well-formed string at the
+/// end of its clause, the range extends to the end of the text.
+fn password_at(text: &str) -> Range<usize> {
+    let mut scanner = Scanner::new(text);
+    let mut next = || loop {
+        let start = scanner.offset();
+        let token = scanner.scan().token;
+        if !matches!(token, Token::Space | Token::Comment) {
+            return (token, start..scanner.offset());
+        }
+    };
+    let (mut token, mut range) = next();
+    if token == Token::For {
+        (token, range) = next();
+        if matches!(token, Token::Ident | Token::BoundParameter) {
+            (token, range) = next();
+        }
+    }
+    if token == Token::Equal {
+        (token, range) = next();
+    }
+    let rest = text[range.end..].trim_start();
+    let ends_clause = rest.is_empty()
+        || rest.starts_with(';')
+        || rest.get(..4).is_some_and(|word| word.eq_ignore_ascii_case("with"));
+    match token {
+        Token::Semicolon => range.start..range.start,
+        Token::String | Token::BoundParameter if ends_clause => range,
+        _ => range.start..text.len(),
+    }
 }
 
 #[cfg(test)]
@@ -67,6 +197,62 @@ mod tests {
         ];
         for (text, want) in cases {
             assert_eq!(redact_passwords(text), want);
+        }
+    }
+
+    #[test]
+    fn urls_and_malformed_statements_lose_their_secrets() {
+        let create = "CREATE SUBSCRIPTION s ON d.r DESTINATIONS ALL";
+        // The secret stands between the two parts.
+        for (before, secret, after) in [
+            (&*format!("{create} 'udp://h:1', 'http://me:"), "a b\\'c", "@h:2'; SHOW USERS"),
+            (&format!("{create} 'me:"), "x", "@h:2'"),
+            (&format!("{create} \"http://me:"), "x", "@h:2\""),
+            (&format!("{create} 'http://h:2?u=me&p="), "x", "'"),
+            ("connect https://me:", "x", "@h:8086 now"),
+            ("CREATE USER a WITH PASSWORD = ", "'x'", ""),
+            ("CREATE USER a WITH PASSWORD ", "'it's; x'", ""),
+            ("CREATE USER a WITH PASSWORD ", "x-y z", ""),
+            ("CREATE USER a PASSWORD ", "'x'", ""),
+            ("CREATE USER 'a WITH PASSWORD ", "'x'", ""),
+            ("SET PASSWORD FOR a ", "'x'", ""),
+            ("SET PASSWORD FOR \"a;b\" = ", "'x'", "; SHOW USERS"),
+            ("SET PASSWORD = ", "'x'", ""),
+            ("SET PASSWORD", &format!(" FOR a = 'x'{}", "; SHOW USERS".repeat(SCANNED_BYTES_MAX)), ""),
+            ("-- SET PASSWORD FOR a = ", "'x'", ""),
+            ("SELECT v FROM /'/; SET PASSWORD FOR a = ", "'x'", ""),
+        ] {
+            let text = format!("{before}{secret}{after}");
+            assert_eq!(redact_passwords(&text), format!("{before}[REDACTED]{after}"), "{text}");
+        }
+        for text in [
+            "SELECT \"password\", password_age FROM m WHERE a = 'bad password given' AND b = 'é'",
+            "SELECT v FROM m WHERE url = 'http://h:80/a@b' AND mail = 'a@b'",
+        ] {
+            assert_eq!(redact_passwords(text), text);
+        }
+    }
+
+    #[test]
+    fn a_url_keeps_everything_but_its_secrets() {
+        for (url, expected) in [
+            ("http://me:x@h:1/a@b", "http://me:[REDACTED]@h:1/a@b"),
+            ("http://me:x@y/z#@h:1", "http://me:[REDACTED]@h:1"),
+            ("me:x://y@h:1", "me:[REDACTED]@h:1"),
+            ("https://token@h", "https://[REDACTED]@h"),
+            ("http://h:1/?p=x&rp=y", "http://h:1/?p=[REDACTED]&rp=y"),
+            ("udp://[::1]:1", "udp://[::1]:1"),
+            ("my host", "my host"),
+        ] {
+            assert_eq!(redact_url(url), expected);
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_text_causes_a_panic(text in "(with password|set password for|destinations|://|p=|[ 'é\"@:/?&;=$a\\\\]){0,14}") {
+            redact_passwords(&text);
+            redact_url(&text);
         }
     }
 }

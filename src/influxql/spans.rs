@@ -75,8 +75,7 @@ fn begins_regex(token: Token) -> bool {
 }
 
 fn closes_regex(rest: &str) -> bool {
-    let line = rest.split('\n').next().unwrap_or_default();
-    !line.starts_with(['*', '/']) && line.contains('/')
+    !rest.starts_with(['*', '/']) && rest.chars().find(|char| matches!(char, '/' | '\n')) == Some('/')
 }
 
 fn kind_of(token: Token, text: &str) -> SpanKind {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use tidemark_net::socket::Connector;
 
 use crate::cores::{Cores, TaggedStats};
+use crate::influxql::redact_url;
 use crate::meta::{Data, SubscriptionMode};
 use crate::runtime::Priority;
 use crate::write::tap::{Lines, Tap};
@@ -200,13 +201,14 @@ fn mode_name(mode: SubscriptionMode) -> &'static str {
 
 /// A URL as it may be shown.
 fn without_login(url: &str) -> String {
+    let url = redact_url(url);
     match url.split_once("://") {
         Some((scheme, rest)) => {
             let end = rest.find('/').unwrap_or(rest.len());
             let at = rest[..end].rfind('@').map_or(0, |at| at + 1);
             format!("{scheme}://{}", &rest[at..])
         }
-        None => url.to_owned(),
+        None => url,
     }
 }
 

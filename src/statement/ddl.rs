@@ -7,6 +7,7 @@ use crate::influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
     Statement, SubscriptionMode,
 };
+use crate::influxql::redact_url;
 use crate::meta::{
     Command, MetaError, RetentionPolicyChange, RetentionPolicySpec, SubscriptionMode as MetaSubscriptionMode,
 };
@@ -114,7 +115,7 @@ pub async fn drop_continuous_query(environment: &impl Environment, database: &st
 
 pub async fn create_subscription(environment: &impl Environment, create: &CreateSubscription) -> Result<()> {
     if let Some(url) = create.destinations.iter().find(|url| !is_subscription_url(url)) {
-        return Err(QueryError::statement(format!("invalid subscription URL: {url}")));
+        return Err(QueryError::statement(format!("invalid subscription URL: {}", redact_url(url))));
     }
     let mode = match create.mode {
         SubscriptionMode::All => MetaSubscriptionMode::All,

@@ -315,3 +315,39 @@ fn passwords_are_in_no_log_and_no_answer() {
     assert!(log.contains("[REDACTED]") && log.contains("SET PASSWORD FOR writer"), "{log}");
     assert!(!log.contains("geheim") && !log.contains("ro:ot") && !log.contains("ro%3Aot"), "{log}");
 }
+
+#[test]
+fn secrets_of_urls_and_bad_statements_are_in_no_log_or_error() {
+    let mut node = Node::start("log-enabled = true\n[coordinator]\nlog-queries-after = \"1ns\"");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let address = format!("127.0.0.1:{}", free_port());
+    let create = "CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS";
+    let bound = format!("params={}", encode(r#"{"p":"s3cret"}"#));
+    let mut shown = String::new();
+    for (parameters, statement) in [
+        ("readonly=true", format!("{create} ALL 'http://me:s3cret@{address}'")),
+        ("", format!("{create} ALL 'http://me:s3cret@{address}/?u=me&p=s3cret'")),
+        ("", format!("{create} ALL 'ftp://me:s3cret@{address}'")),
+        ("", format!("{create} ALL 'http://me:s3cret/#@{address}'")),
+        ("", format!("{create} 'http://me:s3cret@{address}'")),
+        ("", "CREATE USER a WITH PASSWORD \"s3cret\"".to_owned()),
+        ("", "SET PASSWORD FOR \"a;b\" = 's3cret'".to_owned()),
+        (&bound, "CREATE USER b WITH PASSWORD $p".to_owned()),
+    ] {
+        // A GET adds a warning that quotes the statement.
+        let path = format!("/query?{parameters}&q={}", encode(&statement));
+        shown += &client.request("GET", &path, &[], b"").body;
+    }
+    shown += &client.query_until("", "SHOW STATS FOR 'subscriber'", &address);
+    for path in ["/debug/vars", "/ui/api/statements", "/ui/api/warnings"] {
+        shown += &client.request("GET", path, &[], b"").body;
+    }
+    // Kapacitor reads its tokens back from this list.
+    assert!(client.query("", "SHOW SUBSCRIPTIONS").contains("http://me:s3cret@"));
+    node.stop();
+    shown += &node.log();
+    assert!(shown.contains("slow query") && shown.contains("http://me:[REDACTED]@"), "{shown}");
+    let leaks: Vec<&str> = shown.lines().filter(|line| line.contains("s3cret")).collect();
+    assert!(leaks.is_empty(), "{leaks:#?}");
+}

@@ -24,21 +24,7 @@ type Result<T> = std::result::Result<T, ParseError>;
 /// Parses statements separated by semicolons. `parameters` are the values of `$name`.
 pub fn parse_query(text: &str, parameters: &Parameters) -> Result<Query> {
     let mut parser = Parser::new(text, parameters);
-    let mut query = Query::default();
-    let mut separated = true;
-    loop {
-        let lexeme = parser.next();
-        match lexeme.token {
-            Token::End => return Ok(query),
-            Token::Semicolon => separated = true,
-            _ if !separated => return Err(ParseError::expected(&lexeme, &[";"])),
-            _ => {
-                parser.put_back();
-                query.statements.push(parser.parse_statement()?);
-                separated = false;
-            }
-        }
-    }
+    parser.parse_query().map_err(|error| error.without_secrets(&parser.secrets))
 }
 
 /// Parses exactly one statement.
@@ -64,6 +50,10 @@ struct Parser<'a> {
     put_back: usize,
     depth: usize,
     nodes: usize,
+    /// Whether the statement has had `PASSWORD` or `DESTINATIONS`.
+    is_in_secret_clause: bool,
+    /// Positions of the tokens that an error must not quote.
+    secrets: Vec<Position>,
 }
 
 /// No rule puts back more.
@@ -82,6 +72,8 @@ impl<'a> Parser<'a> {
             put_back: 0,
             depth: 0,
             nodes: 0,
+            is_in_secret_clause: false,
+            secrets: Vec::new(),
         }
     }
 
@@ -97,6 +89,7 @@ impl<'a> Parser<'a> {
             self.put_back -= 1;
             return self.recent[self.recent.len() - 1 - self.put_back].clone();
         }
+        let first_char = self.scanner.peek();
         let mut lexeme = scan(&mut self.scanner);
         if lexeme.token == Token::BoundParameter
             && let Some(parameter) = self.parameters.get(&lexeme.text[1..])
@@ -107,11 +100,25 @@ impl<'a> Parser<'a> {
                 (lexeme.token, lexeme.text) = (token, text);
             }
         }
+        self.track_secrets(&lexeme, first_char);
         if self.recent.len() == RECENT_MAX {
             self.recent.remove(0);
         }
         self.recent.push(lexeme.clone());
         lexeme
+    }
+
+    /// Treats quoted and bound values in a clause that takes a secret as secrets. An error still quotes a bare
+    /// word, as InfluxDB's does: it is usually a misspelled keyword.
+    fn track_secrets(&mut self, lexeme: &Lexeme, first_char: Option<char>) {
+        match lexeme.token {
+            Token::Password | Token::Destinations => self.is_in_secret_clause = true,
+            Token::Semicolon => self.is_in_secret_clause = false,
+            _ if self.is_in_secret_clause && matches!(first_char, Some('\'' | '"' | '$')) => {
+                self.secrets.push(lexeme.position);
+            }
+            _ => {}
+        }
     }
 
     /// The next token that is neither blank nor comment.
@@ -334,6 +341,24 @@ impl<'a> Parser<'a> {
     }
 
     // ------------------------------------------------------------------------------------------------ dispatch
+
+    fn parse_query(&mut self) -> Result<Query> {
+        let mut query = Query::default();
+        let mut separated = true;
+        loop {
+            let lexeme = self.next();
+            match lexeme.token {
+                Token::End => return Ok(query),
+                Token::Semicolon => separated = true,
+                _ if !separated => return Err(ParseError::expected(&lexeme, &[";"])),
+                _ => {
+                    self.put_back();
+                    query.statements.push(self.parse_statement()?);
+                    separated = false;
+                }
+            }
+        }
+    }
 
     fn parse_statement(&mut self) -> Result<Statement> {
         self.count_node()?;

@@ -16,6 +16,7 @@ use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::uring::{UdpSocket, bind_udp};
 use tidemark_net::socket::{Connector, Stream};
 
+use crate::influxql::redact_url;
 use crate::runtime::Runtime;
 
 /// Bytes of a datagram: what passes every network whole. A line that is longer goes alone.
@@ -59,7 +60,8 @@ pub enum Link {
 
 impl Destination {
     pub fn parse(url: &str) -> Result<Self, String> {
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("invalid URL {url}"))?;
+        let bad = || format!("invalid URL {}", redact_url(url));
+        let (scheme, rest) = url.split_once("://").ok_or_else(bad)?;
         let scheme = match scheme.to_ascii_lowercase().as_str() {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
@@ -72,7 +74,6 @@ impl Destination {
             Some((login, address)) => (Some(login), address),
             None => (None, authority),
         };
-        let bad = || format!("invalid URL {url}");
         let (host, port) = address.rsplit_once(':').ok_or_else(bad)?;
         let path = path.split(['?', '#']).next().unwrap_or_default().trim_end_matches('/');
         Ok(Self {
