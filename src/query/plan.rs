@@ -131,6 +131,15 @@ impl Plan {
         self.outer_dimensions < self.dimensions.len()
     }
 
+    /// Returns whether there is a single source, and a single source in every subquery.
+    pub fn reads_one_measurement(&self) -> bool {
+        match self.sources.as_slice() {
+            [PlannedSource::Measurement(_)] => true,
+            [PlannedSource::Subquery(read)] => read.plan.reads_one_measurement(),
+            _ => false,
+        }
+    }
+
     pub fn reads_subquery(&self) -> bool {
         self.sources.iter().any(|source| matches!(source, PlannedSource::Subquery(_)))
     }

@@ -638,3 +638,12 @@ fn limit_ends_the_scan_behind_transformations_of_fields() {
         assert!(read < 10_000, "{query}: {read} points were read");
     }
 }
+
+#[test]
+fn limit_counts_each_measurement_of_a_subquery() {
+    let source = source("a v=1 1\na v=2 2\na v=3 3\nb v=4 1\nb v=6 2\nb v=8 3", "");
+    for (field, expected) in [("v", ["1", "4"]), ("difference(v)", ["1", "2"])] {
+        let (pieces, _) = pieces(&source, &format!("SELECT {field} FROM (SELECT v FROM a, b) LIMIT 1"));
+        assert_eq!(pieces.into_iter().flat_map(|(_, _, values)| values).collect::<Vec<_>>(), expected);
+    }
+}

@@ -197,10 +197,11 @@ impl<'a, D: DataSource> Lanes<'a, D> {
         Self { plan, source, control: control.clone(), seed, lanes: Vec::new() }
     }
 
-    /// Returns whether [`leave`](Self::leave) would drop only the source of the last batch. Of several lanes, one
-    /// may already be reading the next source.
+    /// Returns whether [`leave`](Self::leave) would drop only rows of the last batch's measurement. Of several lanes,
+    /// one may already be reading the next measurement, and a subquery may return several.
     pub fn can_leave(&self) -> bool {
         matches!(self.lanes.as_slice(), [lane] if !lane.legs.is_interleaved())
+            && (!self.plan.reads_subquery() || self.plan.reads_one_measurement())
     }
 
     /// Gives up the sources at hand: no more of their rows are wanted.
