@@ -1,0 +1,160 @@
+#!/usr/bin/env python3
+"""Measures the bytes that Tidemark and influxd write to disk for slow senders.
+
+Every case (series per request, seconds between requests) gets a fresh server of each kind, and all of them run at
+the same time. The figure is the growth of `write_bytes` in /proc/PID/io over whole intervals, scaled to a day.
+Prints one line per case in the format of scripts/measure.
+"""
+
+import argparse
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+import urllib.parse
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+SERIES = (1, 200)
+INTERVALS_S = (1, 10, 20, 300)
+RATIO_MAX = 3
+DAY_S = 86_400
+START_TIMEOUT_S = 120
+# The first request creates the shards, the index and the WAL. That is not a daily cost, so it is left out.
+WARM_UP_S = 15
+
+# Both servers read this file. influxd's monitor is on by default and would write more than most of these senders.
+CONFIG = """\
+reporting-disabled = true
+bind-address = "127.0.0.1:{rpc_port}"
+[meta]
+dir = "{directory}/meta"
+[data]
+dir = "{directory}/data"
+wal-dir = "{directory}/wal"
+[monitor]
+store-enabled = false
+[http]
+bind-address = "127.0.0.1:{port}"
+log-enabled = false
+"""
+
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+@dataclass(frozen=True)
+class Server:
+    """A running server."""
+
+    pid: int
+    port: int
+
+    def post(self, path: str, body: str) -> bytes:
+        """Sends a request and returns the response body. Raises OSError unless it succeeds."""
+        with OPENER.open(f"http://127.0.0.1:{self.port}{path}", body.encode(), timeout=60) as response:
+            return bytes(response.read())
+
+    def query(self, statement: str) -> bytes:
+        """Runs a statement and returns the JSON response."""
+        return self.post("/query?db=wear", urllib.parse.urlencode({"q": statement}))
+
+    def written_bytes(self) -> int:
+        """Returns the bytes that all threads of the process have sent to the disk."""
+        lines = Path(f"/proc/{self.pid}/io").read_text().splitlines()
+        return int(dict(line.split(": ") for line in lines)["write_bytes"])
+
+
+@contextmanager
+def running(binary: str, directory: Path, port: int, cores: int) -> Iterator[Server]:
+    """Starts a server with an empty database in a new directory, and stops it afterwards."""
+    directory.mkdir(parents=True)
+    config = directory / "config"
+    config.write_text(CONFIG.format(directory=directory, port=port, rpc_port=port + 1))
+    # A log file would count as disk writes.
+    process = subprocess.Popen(
+        [binary, "run", "-config", str(config)],
+        env={**os.environ, "TIDEMARK_ENGINE_CORES": str(cores)},
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+    try:
+        server = Server(process.pid, port)
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while True:
+            try:
+                server.query("CREATE DATABASE wear")
+                break
+            except OSError as error:
+                if process.poll() is not None or time.monotonic() > deadline:
+                    sys.exit(f"{binary} did not start on port {port}: {error}")
+                time.sleep(0.1)
+        yield server
+    finally:
+        process.terminate()
+        process.wait()
+
+
+def bytes_per_day(server: Server, series: int, interval_s: int, duration_s: int) -> float:
+    """Sends a point of each series at every interval, checks that all are stored, and returns the disk writes."""
+    values = random.Random(series)
+
+    def send() -> None:
+        lines = (f"room,sensor=s{number} temperature={values.uniform(15, 25):.2f}\n" for number in range(series))
+        server.post("/write?db=wear", "".join(lines))
+
+    send()
+    time.sleep(WARM_UP_S)
+    requests = max(1, duration_s // interval_s)
+    before, start = server.written_bytes(), time.monotonic()
+    for number in range(1, requests + 1):
+        send()
+        time.sleep(max(0.0, start + number * interval_s - time.monotonic()))
+    written = server.written_bytes() - before
+
+    stored = json.loads(server.query("SELECT count(temperature) FROM room"))["results"][0]["series"][0]["values"][0][1]
+    if stored != (requests + 1) * series:
+        sys.exit(f"the server on port {server.port} has {stored} of {(requests + 1) * series} points")
+    if written == 0:
+        sys.exit("no disk writes were counted: the directory must be on a disk, not in memory (set TMPDIR)")
+    return written * DAY_S / (requests * interval_s)
+
+
+def main() -> None:
+    """Runs all cases and prints their results."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("tidemarkd", help="the server binary")
+    parser.add_argument("directory", type=Path, help="where the servers keep their data")
+    parser.add_argument("--seconds", type=int, default=900, help="duration of the measurement")
+    parser.add_argument("--cores", type=int, default=2, help="Tidemark's engine cores")
+    parser.add_argument("--port", type=int, default=28200, help="the first of 32 ports on 127.0.0.1")
+    options = parser.parse_args()
+
+    cases = [(series, interval_s) for series in SERIES for interval_s in INTERVALS_S]
+    runs = [(binary, *case) for case in cases for binary in (options.tidemarkd, "influxd")]
+    # The servers stop first, so that after an error the senders end too.
+    with ThreadPoolExecutor(len(runs)) as senders, ExitStack() as stack:
+        ports = range(options.port, options.port + 2 * len(runs), 2)
+        servers = [
+            stack.enter_context(running(binary, options.directory.resolve() / str(port), port, options.cores))
+            for (binary, _, _), port in zip(runs, ports, strict=True)
+        ]
+        futures = [
+            senders.submit(bytes_per_day, server, series, interval_s, options.seconds)
+            for server, (_, series, interval_s) in zip(servers, runs, strict=True)
+        ]
+        results = [future.result() for future in futures]
+
+    for (series, interval_s), ours, theirs in zip(cases, results[::2], results[1::2], strict=True):
+        name = f"{series} series every {interval_s} s, MB a day: Tidemark, influxd, ratio"
+        figures = f"{ours / 1e6:.1f}, {theirs / 1e6:.1f}, {ours / theirs:.2f}"
+        print(f"wear\t{name}\t{figures}\tgoal: ratio at most {RATIO_MAX}")
+
+
+if __name__ == "__main__":
+    main()
