@@ -10,6 +10,8 @@
 //!   hand. Writes that come in small pieces so leave queries less than their share; a [`short_query`] therefore keeps its turn for
 //!   longer.
 //! * A panic in a task would leave a core half alive; panics abort the process instead.
+//! * Unfinished tasks are dropped after the executor has stopped, when spawning panics; see [`spawn_into`]. The blocking thread
+//!   panics if a call outlives the executor; see [`finish_blocking_calls`].
 
 mod alarm;
 mod awake;
@@ -26,6 +28,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
+use tidemark_engine::disk::uring::finish_blocking_calls;
 use tidemark_engine::pace::ask_whether_a_turn_is_over;
 
 use self::alarm::Alarm;
@@ -99,8 +102,16 @@ struct Core {
     is_long_said: Rc<Cell<bool>>,
 }
 
+thread_local! {
+    /// Whether the main task of this thread's core has ended.
+    static HAS_ENDED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Starts a task, or drops it if the core has ended. That makes it safe to spawn in any `Drop`.
 fn spawn_into(queue: TaskQueueHandle, task: impl Future<Output = ()> + 'static) {
-    glommio::spawn_local_into(task, queue).expect("a core's queues live as long as the core").detach();
+    if !HAS_ENDED.get() {
+        glommio::spawn_local_into(task, queue).expect("a core's queues live as long as the core").detach();
+    }
 }
 
 impl Core {
@@ -313,10 +324,14 @@ where
             let living = async move {
                 // What another thread answers is seen in the next turn, which is one of this queue.
                 glommio::executor().spawn_blocking(|| ()).await;
-                life(Runtime::new(core)).await
+                let outcome = life(Runtime::new(core)).await;
+                finish_blocking_calls().await;
+                outcome
             };
             let living = glommio::spawn_local_into(living, control);
-            living.expect("a core's queues live as long as the core").await
+            let outcome = living.expect("a core's queues live as long as the core").await;
+            HAS_ENDED.set(true);
+            outcome
         })
         .map_err(|error| std::io::Error::other(error.to_string()))?;
     Ok(CoreThread { handle, begun })
@@ -426,6 +441,43 @@ mod tests {
         let found = core.expect("started").join().expect("ended");
         assert_eq!(found, (true, false, 21));
         assert!(other.join().expect("no panic").is_ok());
+    }
+
+    #[test]
+    fn a_task_dropped_with_its_core_may_spawn_another() {
+        struct SpawnsOnDrop(Runtime, flume::Sender<()>);
+        impl Drop for SpawnsOnDrop {
+            fn drop(&mut self) {
+                Priority::ALL.into_iter().for_each(|priority| self.0.spawn(priority, async {}));
+                let _ = self.1.send(());
+            }
+        }
+        let (dropped, was_dropped) = flume::bounded(1);
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+            let guard = SpawnsOnDrop(runtime.clone(), dropped);
+            runtime.spawn(Priority::Background, async move {
+                let _guard = guard;
+                loop {
+                    futures_lite::future::yield_now().await;
+                }
+            });
+        });
+        core.expect("started").join().expect("ended");
+        assert_eq!(was_dropped.try_recv(), Ok(()));
+    }
+
+    #[test]
+    fn a_core_ends_after_its_blocking_calls() {
+        let (done, is_done) = flume::bounded(1);
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |_| async move {
+            let slow_call = glommio::executor().spawn_blocking(move || {
+                std::thread::sleep(Duration::from_millis(300));
+                done.send(())
+            });
+            futures_lite::future::poll_once(slow_call).await;
+        });
+        core.expect("started").join().expect("ended");
+        assert_eq!(is_done.try_recv(), Ok(()), "the blocking thread panics if it responds to no executor");
     }
 
     #[test]

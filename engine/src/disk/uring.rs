@@ -9,15 +9,18 @@
 //! 4. glommio's polled ring stays off, see [`UringDisk::settle_polling`].
 //! 5. What makes a write durable is done by a thread of the kernel, on the processor the write came from. A core that
 //!    works on meanwhile has to let it run: [`is_writing`].
+//! 6. glommio panics if a file is removed while it is opened for direct I/O ([`open_file`]), and if a blocking call
+//!    outlives the executor ([`finish_blocking_calls`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use glommio::GlommioError;
@@ -42,6 +45,23 @@ const FORMER_WRITES_RETRY: Duration = Duration::from_millis(1);
 
 thread_local! {
     static WRITES: Cell<usize> = const { Cell::new(0) };
+    static IS_STOPPING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Waits for the executor's blocking calls to end. Calls that start later never run or return.
+///
+/// This must be the last step of an executor, because its blocking thread panics when it cannot deliver a result.
+pub async fn finish_blocking_calls() {
+    IS_STOPPING.set(true);
+    // There is one blocking thread, and it works in order.
+    glommio::executor().spawn_blocking(|| ()).await;
+}
+
+/// Returns at once, or never after [`finish_blocking_calls`]. Precedes every use of the blocking thread.
+async fn unless_stopping() {
+    if IS_STOPPING.get() {
+        std::future::pending().await
+    }
 }
 
 /// Whether writes or syncs of this thread's files are under way, which kernel threads of this processor may have to end.
@@ -88,6 +108,15 @@ pub struct UringFile {
 enum Handle {
     Direct(DmaFile),
     Buffered(BufferedFile),
+}
+
+impl Handle {
+    fn descriptor(&self) -> RawFd {
+        match self {
+            Self::Direct(file) => file.as_raw_fd(),
+            Self::Buffered(file) => file.as_raw_fd(),
+        }
+    }
 }
 
 /// What is to be written.
@@ -145,16 +174,20 @@ impl UringDisk {
     }
 
     async fn settle_device(&self, folder: &Path) -> Result<()> {
-        let nameless = OpenOptions::new().write(true).tmpfile(true).dma_open(folder).await;
+        let directory =
+            BufferedFile::open(folder).await.map_err(|error| glommio_error("open", folder, &error))?;
+        let nameless =
+            OpenOptions::new().write(true).tmpfile(true).dma_open(descriptor_path(&directory)).await;
+        directory.close().await.map_err(|error| glommio_error("close", folder, &error))?;
         if let Ok(file) = nameless {
-            file.close().await.map_err(|error| glommio_error("close", folder, &error))?;
-        } else {
-            // A file system without nameless files, or without direct ones.
-            let path = folder.join(format!("probe-{}-{}.tmp", std::process::id(), glommio::executor().id()));
-            if let Ok(file) = OpenOptions::new().write(true).create(true).dma_open(&path).await {
-                file.close().await.map_err(|error| glommio_error("close", &path, &error))?;
-            }
-            self.names("remove", &path, |path| absent_is_fine(std::fs::remove_file(path))).await?;
+            return file.close().await.map_err(|error| glommio_error("close", folder, &error));
+        }
+        // A file system without nameless files, or without direct ones.
+        let path = folder.join(format!("probe-{}-{}.tmp", std::process::id(), glommio::executor().id()));
+        if let Ok(handle) = open_file(OpenOptions::new().write(true).create(true), &path).await {
+            UringFile { handle, path: path.clone() }.close().await?;
+            // An empty file that stays behind is no reason to fail the open.
+            let _ = self.names("remove", &path, |path| std::fs::remove_file(path)).await;
         }
         Ok(())
     }
@@ -166,6 +199,7 @@ impl UringDisk {
         path: &Path,
         calls: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
+        unless_stopping().await;
         let owned = path.to_path_buf();
         let answer = glommio::executor().spawn_blocking(move || calls(&owned)).await;
         match answer {
@@ -192,14 +226,7 @@ impl Disk for UringDisk {
         if mode == OpenMode::WriteDurable {
             options.custom_flags(libc::O_DSYNC);
         }
-        let handle = match options.dma_open(&path).await {
-            Ok(file) => Handle::Direct(file),
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                let file = options.buffered_open(&path).await;
-                Handle::Buffered(file.map_err(|error| glommio_error("open", &path, &error))?)
-            }
-            Err(error) => return Err(glommio_error("open", &path, &error)),
-        };
+        let handle = open_file(&options, &path).await?;
         if mode != OpenMode::Read {
             wait_for_former_writes(&handle, &path).await?;
         }
@@ -321,14 +348,16 @@ impl DiskFile for UringFile {
     }
 
     async fn length(&self) -> Result<u64> {
-        let answer = match &self.handle {
-            Handle::Direct(file) => file.file_size().await,
-            Handle::Buffered(file) => file.file_size().await,
-        };
-        answer.map_err(|error| self.error("length", &error))
+        // glommio's `file_size` looks up the path that the file was opened by, which may name another file by now.
+        // SAFETY: the descriptor is open as long as the handle. Reads and writes do not use the file position.
+        let end = unsafe { libc::lseek(self.handle.descriptor(), 0, libc::SEEK_END) };
+        u64::try_from(end).map_err(|_| {
+            disk_error("length", &self.path, io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
+        })
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
+        unless_stopping().await;
         let answer = match &self.handle {
             Handle::Direct(file) => file.truncate(length).await,
             Handle::Buffered(file) => file.truncate(length).await,
@@ -346,15 +375,33 @@ impl DiskFile for UringFile {
     }
 }
 
+/// Opens a file for direct I/O where that is possible, and buffered otherwise.
+///
+/// After a direct open glommio calls `statfs` on the path, and panics if the file was removed in between. So the file is
+/// opened buffered first, and then again through its descriptor, whose path is valid as long as it is open.
+async fn open_file(options: &OpenOptions, path: &Path) -> Result<Handle> {
+    let buffered = options.buffered_open(path).await.map_err(|error| glommio_error("open", path, &error))?;
+    let Ok(direct) = options.dma_open(descriptor_path(&buffered)).await else {
+        return Ok(Handle::Buffered(buffered));
+    };
+    buffered.close().await.map_err(|error| glommio_error("close", path, &error))?;
+    Ok(Handle::Direct(direct))
+}
+
+/// Returns the path of an open file in `/proc`.
+fn descriptor_path(file: &BufferedFile) -> PathBuf {
+    // Before Linux 5.12, io_uring's workers cannot resolve `/proc/self` themselves.
+    static PROCESS: LazyLock<PathBuf> =
+        LazyLock::new(|| std::fs::canonicalize("/proc/self").unwrap_or_else(|_| "/proc/self".into()));
+    PROCESS.join(format!("fd/{}", file.as_raw_fd()))
+}
+
 /// Waits until no write of another open file reaches this one any more.
 ///
 /// Writes of a process that was killed go on after its end, and a start may be quick enough to write in the same place:
 /// the older bytes would come last. The lock goes with what is open, which a write under way keeps open.
 async fn wait_for_former_writes(handle: &Handle, path: &Path) -> Result<()> {
-    let descriptor = match handle {
-        Handle::Direct(file) => file.as_raw_fd(),
-        Handle::Buffered(file) => file.as_raw_fd(),
-    };
+    let descriptor = handle.descriptor();
     let begun = Instant::now();
     // SAFETY: the descriptor is open as long as the handle.
     while unsafe { libc::flock(descriptor, libc::LOCK_EX | libc::LOCK_NB) } != 0 {
@@ -527,6 +574,18 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_file_is_direct_where_the_file_system_allows_it() {
+        use std::os::unix::fs::OpenOptionsExt;
+        on_disk(|disk| async move {
+            let file = disk.open("f", OpenMode::WriteDurable).await.unwrap();
+            let direct =
+                std::fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(disk.path("f"));
+            assert!(matches!(file.handle, Handle::Direct(_)) || direct.is_err());
+            file.close().await.unwrap();
+        });
+    }
+
+    #[test]
     fn a_file_system_without_direct_io_works_too() {
         let memory = Path::new("/dev/shm");
         if memory.is_dir() {
@@ -570,6 +629,33 @@ pub(crate) mod tests {
             disk.open("f", OpenMode::Read).await.unwrap().close().await.unwrap();
             former.close().await.unwrap();
             next.await.unwrap();
+        });
+    }
+
+    #[test]
+    fn an_open_that_races_with_a_removal_succeeds_or_finds_no_file() {
+        on_disk(|disk| async move {
+            for round in 0..200 {
+                std::fs::write(disk.path("f"), b"x").unwrap();
+                let mut opening = std::pin::pin!(disk.open("f", OpenMode::Read));
+                // An open takes several trips through the ring: remove the file after each number of them.
+                let mut polls = 0;
+                let opened = std::future::poll_fn(|context| {
+                    if polls == round % 8 {
+                        std::fs::remove_file(disk.path("f")).unwrap();
+                    }
+                    polls += 1;
+                    opening.as_mut().poll(context)
+                });
+                match opened.await {
+                    Ok(file) => {
+                        assert_eq!(file.read_at(0, 1).await.unwrap(), b"x");
+                        assert_eq!(file.length().await.unwrap(), 1);
+                        file.close().await.unwrap();
+                    }
+                    Err(error) => assert!(matches!(error, Error::Io { errno: libc::ENOENT, .. }), "{error}"),
+                }
+            }
         });
     }
 
