@@ -19,12 +19,15 @@ use super::raft_link::CatalogueCalls;
 use super::{Call, Nodes};
 use crate::cores::Cores;
 
-/// A journal of one record. A node that never had others beside it has none.
+/// A journal whose last record counts. A node that never had others beside it has none.
 const FOLDER: &str = "ceiling";
 
 /// How far a new ceiling is ahead, and how near the clock comes before it is raised, ns.
 const AHEAD_NS: u64 = 30_000_000_000;
 const NEAR_NS: u64 = 10_000_000_000;
+
+/// Size at which the journal is replaced by its last record: about once an hour.
+const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 
 /// A start waits twice as long for a node whose machine is gone.
 const ANSWER_MAX: Duration = Duration::from_millis(400);
@@ -65,7 +68,7 @@ pub(super) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
 
 /// On core 0, as long as the node runs.
 pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
-    let mut has_failed = false;
+    let (mut journal, mut has_failed) = (None, false);
     loop {
         let (data, clock) = (cores.view().current(), cores.version().0);
         if data.nodes.len() < 2 {
@@ -74,7 +77,7 @@ pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
         }
         if cores.ceiling() < clock.saturating_add(NEAR_NS) {
             let ceiling = clock.saturating_add(AHEAD_NS);
-            let saved = save(&disk, ceiling).await;
+            let saved = save(&disk, &mut journal, ceiling).await;
             match &saved {
                 Ok(()) => cores.set_ceiling(ceiling),
                 Err(_) if has_failed => {}
@@ -88,10 +91,20 @@ pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
     }
 }
 
-async fn save<D: Disk>(disk: &D, ceiling: u64) -> Result<()> {
-    let (journal, _) = open(disk).await?;
-    let saved = journal.rewrite(&[&bytes_of(&ceiling)]).await;
-    saved.and(journal.close().await)
+/// Appends a ceiling, which costs one block. `kept` holds the journal between calls; after an error it is opened again.
+async fn save<D: Disk>(disk: &D, kept: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
+    let journal = match kept.take() {
+        Some(journal) => journal,
+        None => open(disk).await?.0,
+    };
+    let body = bytes_of(&ceiling);
+    if journal.live_bytes() < JOURNAL_BYTES_MAX {
+        journal.append(&body).await?;
+    } else {
+        journal.rewrite(&[&body]).await?;
+    }
+    *kept = Some(journal);
+    Ok(())
 }
 
 async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, u64)> {
@@ -110,4 +123,24 @@ async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, u64)> {
         );
     }
     Ok((journal, ceiling))
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use tidemark_engine::disk::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn saving_the_ceiling_is_one_write_and_takes_bounded_room() {
+        futures_lite::future::block_on(async {
+            let (disk, mut journal) = (SimDisk::new(1), None);
+            for ceiling in 1..=600 {
+                save(&disk, &mut journal, ceiling).await.expect("saved");
+                assert!(disk.used_bytes() <= JOURNAL_BYTES_MAX);
+            }
+            assert!(disk.changes() < 650, "{} changes", disk.changes());
+            assert_eq!(open(&disk.crash()).await.expect("opens").1, 600);
+        });
+    }
 }

@@ -1,6 +1,6 @@
 //! The time by which data may be too old: a clock that is set years ahead for a minute must cost nobody their data.
 //!
-//! Once a minute the time is saved on disk. What was saved last, and how long the process has run since, tell the least that the
+//! The time is checked once a minute, and saved on disk twice an hour. What was saved last, and how long the process has run since, tell the least that the
 //! time can be now. A clock more than an hour ahead of that is told in the log, and believed when it has stayed so for a day of
 //! running; until then the settled time goes on from the one saved. After a long rest data so stays a day longer than it must.
 
@@ -15,6 +15,9 @@ const HOUR_NS: i64 = 3_600 * 1_000_000_000;
 const AHEAD_MAX_NS: i64 = HOUR_NS;
 const DOUBTED_MAX_NS: i64 = 24 * HOUR_NS;
 const INTERVAL: Duration = Duration::from_secs(60);
+/// A save writes more to the disk than a request of a slow sender does. After a restart the saved time is behind by up to this
+/// much, which must leave room for the downtime within [`AHEAD_MAX_NS`].
+const SAVE_INTERVAL_NS: i64 = AHEAD_MAX_NS / 2;
 
 /// How far the clock of this process is ahead of the settled time. Written by the thread of [`watch`] alone.
 static AHEAD_NS: AtomicI64 = AtomicI64::new(0);
@@ -28,6 +31,7 @@ pub fn settled(wall_ns: i64) -> i64 {
 pub fn watch(folder: &Path) -> Result<(), String> {
     let (path, begun) = (folder.join("clock"), Instant::now());
     let mut known = read(&path);
+    let mut saved = None;
     let mut look = move || {
         let wall_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64);
         let seen = known.look(wall_ns, begun.elapsed().as_nanos() as i64);
@@ -38,8 +42,11 @@ pub fn watch(folder: &Path) -> Result<(), String> {
             );
         }
         AHEAD_NS.store(seen.ahead_ns, Ordering::Relaxed);
-        if let Err(error) = save(&path, &known) {
-            tracing::warn!(%error, path = %path.display(), "the time is not saved");
+        if saved.is_none_or(|saved| known.is_worth_saving(&saved)) {
+            match save(&path, &known) {
+                Ok(()) => saved = Some(known),
+                Err(error) => tracing::warn!(%error, path = %path.display(), "the time is not saved"),
+            }
         }
     };
     look();
@@ -72,6 +79,12 @@ struct Seen {
 }
 
 impl Known {
+    /// Returns whether the saved state is too old, or differs in whether the clock is doubted.
+    fn is_worth_saving(&self, saved: &Self) -> bool {
+        let moved_ns = self.time_ns.unwrap_or(0).abs_diff(saved.time_ns.unwrap_or(0));
+        moved_ns >= SAVE_INTERVAL_NS as u64 || (self.doubted_ns > 0) != (saved.doubted_ns > 0)
+    }
+
     /// `run_ns`: for how long the process has run.
     fn look(&mut self, wall_ns: i64, run_ns: i64) -> Seen {
         let passed_ns = run_ns - self.run_ns;
@@ -136,6 +149,22 @@ mod tests {
             }
         }
         assert!((24 * 60..24 * 60 + 10).contains(&minutes), "{minutes}");
+    }
+
+    #[test]
+    fn the_time_is_saved_twice_an_hour_and_when_the_clock_jumps() {
+        let mut known = Known::default();
+        known.look(50 * YEAR, 0);
+        let (mut saved, mut saves) = (known, Vec::new());
+        for minute in 1..100 {
+            let jump = if (70..75).contains(&minute) { YEAR } else { 0 };
+            known.look(50 * YEAR + minute * MINUTE + jump, minute * MINUTE);
+            if known.is_worth_saving(&saved) {
+                saved = known;
+                saves.push(minute);
+            }
+        }
+        assert_eq!(saves, [30, 60, 70, 75]);
     }
 
     #[test]
