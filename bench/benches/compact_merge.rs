@@ -82,7 +82,12 @@ async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Duration {
 
 /// Time of the snapshots before the last one, and of that one with the full merge it completes.
 async fn measure(load: Load) -> (Duration, Duration) {
-    let options = StoreOptions { cache_snapshot_bytes: 1 << 30, ..StoreOptions::new(0, 2 << 30) };
+    let options = StoreOptions {
+        cache_snapshot_bytes: 1 << 30,
+        cache_cold_ns: 5_000_000_000,
+        full_cold_ns: 10_000_000_000,
+        ..StoreOptions::new(0, 2 << 30)
+    };
     let (store, _) = Store::open(SimDisk::new(1), options).await.expect("opens");
     let (shard, group) = (ShardId(1), ShardGroupId(1));
     let mut walk = vec![50; load.series * load.fields];

@@ -57,6 +57,10 @@ pub struct Shard<D: Disk> {
     seam: Cell<Option<Seam>>,
     /// When the last write came, on the clock given to the store.
     pub(crate) written_at_ns: Cell<u64>,
+    /// Bytes of rows that left the cache to make room since the shard last went cold.
+    pub(crate) spilled_bytes: Cell<u64>,
+    /// Anti-entropy waits for the shard to be one file.
+    pub(crate) is_digest_wanted: Cell<bool>,
     /// Its files may need merging.
     pub(crate) wants_plan: Cell<bool>,
     /// Files of a merge that fit into its memory, as far as was seen.
@@ -207,6 +211,8 @@ impl<D: Disk> Shard<D> {
             late: Cell::new(0),
             seam: Cell::new(None),
             written_at_ns: Cell::new(0),
+            spilled_bytes: Cell::new(0),
+            is_digest_wanted: Cell::new(false),
             wants_plan: Cell::new(true),
             merge_files_max: Cell::new(COMPACTION_FILES_MAX),
             is_dropped: Cell::new(false),

@@ -12,6 +12,7 @@
 
 mod background;
 mod backlog;
+mod cold;
 mod combine;
 mod commit;
 mod content;
@@ -85,9 +86,9 @@ pub struct StoreOptions {
     pub pools: PoolLimits,
     /// A shard's cache is snapshotted when the core's caches exceed this (the node's total divided by the cores).
     pub cache_snapshot_bytes: u64,
-    /// A shard without writes for so long is snapshotted.
+    /// A shard without writes for so long is snapshotted; one with much data sooner (store/cold.rs).
     pub cache_cold_ns: u64,
-    /// A shard without writes for so long is compacted fully if an eighth of it is not.
+    /// A shard without writes for so long is compacted fully if an eighth of it is not; one with much data sooner.
     pub full_cold_ns: u64,
     /// Above this the live WAL makes the shard that pins its oldest segment snapshot.
     pub wal_bytes_max: u64,
@@ -116,8 +117,8 @@ impl StoreOptions {
             is_registrar: Rc::new(|_| true),
             pools: PoolLimits::split(bytes),
             cache_snapshot_bytes: 25 << 20,
-            cache_cold_ns: 5_000_000_000,
-            full_cold_ns: 10_000_000_000,
+            cache_cold_ns: 600 * 1_000_000_000,
+            full_cold_ns: 4 * 3600 * 1_000_000_000,
             wal_bytes_max: 256 << 20,
             wal_segment_bytes: JournalOptions::preallocated().segment_bytes,
             on_replay: Rc::new(|_, _| {}),

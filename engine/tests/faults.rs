@@ -54,7 +54,7 @@ fn after_a_failed_write_or_sync_anywhere_nothing_is_acknowledged_and_a_restart_h
     let whole = SimDisk::new(1);
     life(&whole);
     let (writes, syncs) = (whole.writes(), whole.syncs());
-    assert!(writes > 30 && syncs > 20, "{writes} writes and {syncs} syncs are too few to mean anything");
+    assert!(writes > 20 && syncs > 20, "{writes} writes and {syncs} syncs are too few to mean anything");
     let mut struck = 0;
     for at in 0..writes + syncs {
         let disk = SimDisk::new(at + 3);

@@ -11,7 +11,7 @@ use tidemark_engine::model::{FieldType, SeriesKey, TimeRange, Value};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Step, Store, StoreOptions};
 
 use crate::support::{
-    Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write, write_to,
+    Model, Point, SECOND, live_until, open, options, read_all, run, settle, shards, tidy, write, write_to,
 };
 
 fn points(seed: u8) -> Vec<Point> {
@@ -300,16 +300,6 @@ fn damage_of_the_wal_is_kept_for_the_log() {
 }
 
 const WEEK: u64 = 7 * 24 * 3600 * SECOND;
-
-/// Background work until `end`, sleeping as long as it says.
-async fn live_until(store: &Store<SimDisk>, mut now: u64, end: u64) {
-    while now < end {
-        match store.background_step(now, 64 << 10).await.expect("a step") {
-            Step::More => {}
-            Step::IdleUntil(until) => now = until,
-        }
-    }
-}
 
 #[test]
 fn files_are_read_again_once_a_week_and_damage_is_told_with_its_file() {

@@ -11,3 +11,4 @@ mod overwrites;
 mod start;
 mod support;
 mod tsm_sample;
+mod wear;

@@ -76,6 +76,9 @@ impl SimDisk {
             pending_names: Vec::new(),
             changes: 0,
             writes: 0,
+            written_bytes: 0,
+            removed_while_open: Vec::new(),
+            fails_removals: false,
             syncs: 0,
             reads: 0,
             stop_at_change: None,
@@ -97,6 +100,21 @@ impl SimDisk {
 
     pub fn writes(&self) -> u64 {
         self.state.borrow().writes
+    }
+
+    /// Returns the bytes of all writes so far.
+    pub fn written_bytes(&self) -> u64 {
+        self.state.borrow().written_bytes
+    }
+
+    /// Returns the paths of the files that were removed before they were closed.
+    pub fn removed_while_open(&self) -> Vec<String> {
+        self.state.borrow().removed_while_open.clone()
+    }
+
+    /// Sets whether removing an existing file fails with EBUSY.
+    pub fn fail_removals(&self, fails: bool) {
+        self.state.borrow_mut().fails_removals = fails;
     }
 
     /// Syncs of files and folders so far.
@@ -364,6 +382,7 @@ impl Disk for SimDisk {
                 node
             }
         };
+        node.borrow_mut().handles += 1;
         Ok(SimFile { disk: self.clone(), path, node, mode })
     }
 
@@ -384,10 +403,17 @@ impl Disk for SimDisk {
 
     async fn remove_file(&self, path: &str) -> Result<()> {
         let path = normal(path);
-        let is_there = self.state.borrow().names.contains_key(&path);
-        match is_there {
-            true => self.change_names("remove", &path, vec![(path.clone(), None)]).await,
-            false => self.while_running("remove", &path).await,
+        let found = self.state.borrow().names.get(&path).cloned();
+        match found {
+            None => self.while_running("remove", &path).await,
+            Some(Entry::Dir) => Err(io_error("remove", &path, libc::EISDIR)),
+            Some(_) if self.state.borrow().fails_removals => Err(io_error("remove", &path, libc::EBUSY)),
+            Some(Entry::File(node)) => {
+                if node.borrow().handles > 0 {
+                    self.state.borrow_mut().removed_while_open.push(path.clone());
+                }
+                self.change_names("remove", &path, vec![(path.clone(), None)]).await
+            }
         }
     }
 
@@ -404,6 +430,10 @@ impl Disk for SimDisk {
             let Some(last) = last else {
                 return self.while_running("remove", &path).await;
             };
+            if !self.state.borrow().is_dir(&last) {
+                self.remove_file(&last).await?;
+                continue;
+            }
             self.change_names("remove", &last, vec![(last.clone(), None)]).await?;
         }
     }
@@ -507,6 +537,7 @@ impl DiskFile for SimFile {
         let (verdict, room) = {
             let mut state = self.disk.state.borrow_mut();
             let verdict = state.count_write();
+            state.written_bytes += bytes.len() as u64;
             let grown = (offset + bytes.len()).saturating_sub(self.node.borrow().bytes.len());
             (verdict, state.free_bytes() >= grown as u64)
         };
@@ -570,6 +601,7 @@ impl DiskFile for SimFile {
     }
 
     async fn close(self) -> Result<()> {
+        self.node.borrow_mut().handles -= 1;
         Ok(())
     }
 }

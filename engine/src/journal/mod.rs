@@ -6,6 +6,7 @@
 //! - [`Journal::append`] answers when the record is durable. One record is in flight at a time; callers that wait
 //!   meanwhile put what they have into one [`Record`] (that is group commit, and the WAL does it).
 //! - A segment is either preallocated (zeroed once, recycled by rename: the WAL, where latency counts) or grows.
+//!   The WAL's segments grow too while it is written slowly: see [`Journal::set_preallocating`].
 //!
 //! What must hold:
 //! 1. A block with acknowledged bytes is never written again while its segment is live.

@@ -42,6 +42,8 @@ struct State<F> {
     next_sequence: u64,
     next_epoch: u64,
     live_bytes: u64,
+    /// See [`Journal::set_preallocating`].
+    is_preallocating: bool,
     /// Nothing was appended since the last mark.
     is_marked: bool,
     /// Why nothing is written any more.
@@ -53,6 +55,10 @@ struct Active<F> {
     file: Rc<F>,
     /// Where the next record goes.
     at: u64,
+    /// The file is not preallocated: it grows with every record.
+    is_growing: bool,
+    /// The disk had room for it, beyond [`JournalOptions::free_bytes_min`], when it was made.
+    has_reserve: bool,
     /// A write to it was cut short: the next record goes elsewhere.
     is_abandoned: bool,
 }
@@ -95,7 +101,14 @@ impl<D: Disk> Journal<D> {
         {
             let path = format!("{folder}/{}", segment.name());
             let file = Rc::new(disk.open(&path, OpenMode::WriteDurable).await?);
-            active = Some(Active { segment, file, at, is_abandoned: false });
+            active = Some(Active {
+                segment,
+                file,
+                at,
+                is_growing: !options.is_preallocated,
+                has_reserve: true,
+                is_abandoned: false,
+            });
         }
         let state = State {
             sealed,
@@ -105,6 +118,7 @@ impl<D: Disk> Journal<D> {
             next_sequence: opened.next_sequence,
             next_epoch: opened.next_epoch,
             live_bytes,
+            is_preallocating: options.is_preallocated,
             is_marked: true,
             refusal: None,
         };
@@ -189,7 +203,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// As [`Journal::roll`], but the new segment has no bytes yet: its name alone carries the numbers on. What an idle
-    /// core does; the next append makes a segment with room. Asks for no free room, for it is how room is given back.
+    /// core does. Asks for no free room, for it is how room is given back.
     pub async fn rest(&self) -> Result<()> {
         let _inside = self.writing.enter().await;
         self.check_writable()?;
@@ -217,12 +231,18 @@ impl<D: Disk> Journal<D> {
         }
     }
 
+    /// Sets whether a preallocated journal zeroes new segments. If not, it uses up its spares and then lets segments grow,
+    /// which makes an append slower but writes every block only once.
+    pub fn set_preallocating(&self, is_wanted: bool) {
+        self.state.borrow_mut().is_preallocating = is_wanted && self.options.is_preallocated;
+    }
+
     /// A spare should be made before the active segment is full.
     pub fn wants_spare(&self) -> bool {
         let state = self.state.borrow();
         let is_half_full =
-            state.active.as_ref().is_some_and(|active| active.at * 2 > active.segment.file_bytes);
-        self.options.is_preallocated && is_half_full && state.spares.is_empty() && state.refusal.is_none()
+            state.active.as_ref().is_some_and(|active| active.at * 2 > self.options.segment_bytes);
+        state.is_preallocating && is_half_full && state.spares.is_empty() && state.refusal.is_none()
     }
 
     /// Zeroes a spare segment, if one is wanted. Takes about 10 ms of the disk's time, none of the core's.
@@ -355,11 +375,13 @@ impl<D: Disk> Journal<D> {
             None => false,
             Some(active) if active.is_abandoned => false,
             Some(active) => {
-                let end = match self.options.is_preallocated && !active.segment.is_snapshot {
-                    true => active.segment.file_bytes,
+                let end = match active.is_growing {
+                    false => active.segment.file_bytes,
+                    // The empty segment of a WAL at rest was made without a check for free room.
+                    true if active.at == 0 && self.options.is_preallocated && !active.has_reserve => 0,
                     // A growing segment takes one record of any length.
-                    false if active.at == 0 => u64::MAX,
-                    false => self.options.segment_bytes,
+                    true if active.at == 0 => u64::MAX,
+                    true => self.options.segment_bytes,
                 };
                 active.at + length <= end
             }
@@ -380,12 +402,16 @@ impl<D: Disk> Journal<D> {
 
     /// Makes a segment that takes a record of `length` bytes the active one. A full disk changes nothing.
     async fn next_segment(&self, length: u64) -> Result<()> {
+        if !self.options.is_preallocated {
+            return self.start_segment(0, length).await;
+        }
         // A record longer than a segment gets one of its own length, that is not recycled.
-        let file_bytes = match self.options.is_preallocated {
-            true => length.max(self.options.segment_bytes),
-            false => 0,
+        let wanted = length.max(self.options.segment_bytes);
+        let is_preallocated = {
+            let state = self.state.borrow();
+            state.is_preallocating || wanted == self.options.segment_bytes && !state.spares.is_empty()
         };
-        self.start_segment(file_bytes, file_bytes.max(length)).await
+        self.start_segment(if is_preallocated { wanted } else { 0 }, wanted).await
     }
 
     /// Makes a new segment of `file_bytes` zeros the active one, when the disk has room for `wanted` bytes.
@@ -408,7 +434,14 @@ impl<D: Disk> Journal<D> {
         let abandons = AbandonsOnDrop { journal: self };
         let file = opened.await.map_err(|error| self.refuse(error))?;
         std::mem::forget(abandons);
-        let active = Active { segment, file: Rc::new(file), at: 0, is_abandoned: false };
+        let active = Active {
+            segment,
+            file: Rc::new(file),
+            at: 0,
+            is_growing: file_bytes == 0,
+            has_reserve: wanted > 0,
+            is_abandoned: false,
+        };
         self.activate(active).await
     }
 
@@ -473,7 +506,14 @@ impl<D: Disk> Journal<D> {
         let refuses = RefusesOnDrop { journal: self };
         let file = opened.await.map_err(|error| self.refuse(error))?;
         std::mem::forget(refuses);
-        let active = Active { segment, file: Rc::new(file), at: used_bytes, is_abandoned: false };
+        let active = Active {
+            segment,
+            file: Rc::new(file),
+            at: used_bytes,
+            is_growing: true,
+            has_reserve: true,
+            is_abandoned: false,
+        };
         {
             let mut state = self.state.borrow_mut();
             state.next_sequence = first + count;

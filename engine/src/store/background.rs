@@ -12,7 +12,7 @@ use crate::codec::Temperature;
 use crate::compact::file::ShardFile;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::Merge;
-use crate::compact::plan::{LEVEL_FULL, LEVEL_SNAPSHOT, Plan, ShardFacts, plan};
+use crate::compact::plan::{LEVEL_FULL, LEVEL_SNAPSHOT, Plan, plan};
 use crate::compact::snapshot::write_snapshot;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -21,8 +21,6 @@ use crate::model::{ShardId, Version};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::FileMeta;
 
-/// A cold shard that is nearly full is made full after so long.
-const OVERDUE_NS: u64 = 4 * 3600 * 1_000_000_000;
 /// Without anything to wait for, a look around after so long.
 const IDLE_NS: u64 = 60 * 1_000_000_000;
 /// A WAL that nothing was written to for so long, and that nothing needs, gives its room back.
@@ -75,7 +73,9 @@ impl<D: Disk> Store<D> {
         if let Some(shard) = self.pressing() {
             shard.seal_but_for_late(self.unfinished());
             if !self.waits_for_more(&shard) {
+                let bytes = shard.charged.get().row_bytes;
                 self.snapshot(&shard).await?;
+                shard.spilled_bytes.set(shard.spilled_bytes.get() + bytes);
                 return Ok(Step::More);
             }
         }
@@ -84,6 +84,7 @@ impl<D: Disk> Store<D> {
                 true => self.combine(&shard).await?,
                 false => self.snapshot(&shard).await?,
             }
+            shard.spilled_bytes.set(0);
             return Ok(Step::More);
         }
         if self.merge_step(budget).await? || self.start_merge(now_ns).await? {
@@ -181,23 +182,6 @@ impl<D: Disk> Store<D> {
         }
         let waiting = shards.values().filter(|shard| shard.needs_snapshot());
         waiting.max_by_key(|shard| shard.charged.get()).cloned()
-    }
-
-    /// A shard whose cache was not written to for long enough.
-    fn gone_cold(&self, now_ns: u64) -> Option<Rc<Shard<D>>> {
-        let inner = &*self.0;
-        let shards = inner.shards.borrow();
-        let waiting = || shards.values().filter(|shard| shard.needs_snapshot());
-        for shard in waiting() {
-            if shard.written_at_ns.get() == 0 {
-                // Filled by a replay, before there was a clock.
-                shard.written_at_ns.set(now_ns);
-            }
-        }
-        waiting()
-            .filter(|shard| now_ns >= shard.written_at_ns.get().saturating_add(self.cache_cold_ns(shard)))
-            .min_by_key(|shard| (shard.written_at_ns.get(), shard.id))
-            .cloned()
     }
 
     /// Writes a shard's cache to a level-1 file. Call it inside `structure`.
@@ -388,12 +372,7 @@ impl<D: Disk> Store<D> {
             if shard.written_at_ns.get() == 0 {
                 shard.written_at_ns.set(now_ns);
             }
-            let cold_ns = now_ns.saturating_sub(shard.written_at_ns.get());
-            let facts = ShardFacts {
-                is_cold: cold_ns >= inner.options.full_cold_ns && !shard.needs_snapshot(),
-                is_overdue: cold_ns >= OVERDUE_NS,
-                files_max: shard.merge_files_max.get(),
-            };
+            let facts = self.shard_facts(&shard, &set, now_ns);
             let settled = self.settled(&shard, true);
             let Some(plan) = plan(&set.facts(settled), facts) else {
                 let mut manifest = (*set.manifest).clone();
@@ -463,18 +442,7 @@ impl<D: Disk> Store<D> {
 
     /// When the next shard goes cold, or the WAL may rest.
     fn next_due(&self, now_ns: u64) -> u64 {
-        let options = &self.0.options;
-        let mut due = now_ns.saturating_add(IDLE_NS);
-        for shard in self.0.shards.borrow().values() {
-            let written = shard.written_at_ns.get();
-            if shard.needs_snapshot() {
-                due = due.min(written.saturating_add(self.cache_cold_ns(shard)));
-            } else if shard.wants_plan.get() {
-                let full = written.saturating_add(options.full_cold_ns);
-                let wait = if full > now_ns { full } else { written.saturating_add(OVERDUE_NS) };
-                due = due.min(wait.max(now_ns + 1));
-            }
-        }
+        let mut due = now_ns.saturating_add(IDLE_NS).min(self.next_cold(now_ns).unwrap_or(u64::MAX));
         if self.0.wal.get().is_some_and(|wal| wal.can_rest()) {
             due = due.min(self.0.wal_written_at_ns.get().saturating_add(WAL_REST_NS));
         }

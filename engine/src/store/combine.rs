@@ -45,15 +45,6 @@ impl<D: Disk> Store<D> {
             && !is_merging
     }
 
-    /// For how long a shard with a cache must not have been written to until that goes into files.
-    pub(super) fn cache_cold_ns(&self, shard: &Shard<D>) -> u64 {
-        let options = &self.0.options;
-        match self.combines(shard) {
-            true => options.full_cold_ns.max(options.cache_cold_ns),
-            false => options.cache_cold_ns,
-        }
-    }
-
     /// Merges the shard's cache and files into one file. Call it inside `structure`.
     pub(super) async fn combine(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;

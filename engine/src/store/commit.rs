@@ -257,7 +257,10 @@ impl<D: Disk> Store<D> {
         }
         let appended = match inner.wal.get() {
             _ if entries.is_empty() => Ok(0),
-            Some(wal) => self.watch(wal.append(&entries).await),
+            Some(wal) => {
+                wal.expect_append(group.iter().map(Pending::bytes).sum(), inner.now_ns.get());
+                self.watch(wal.append(&entries).await)
+            }
             None => Err(Error::Closed),
         };
         drop(entries);

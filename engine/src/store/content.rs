@@ -35,7 +35,10 @@ impl<D: Disk> Store<D> {
         self.placed().await?;
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        if shard.needs_snapshot() || set.files.len() > 1 || !set.tombstones.is_empty() {
+        let is_unsettled = shard.needs_snapshot() || set.files.len() > 1 || !set.tombstones.is_empty();
+        shard.is_digest_wanted.set(is_unsettled);
+        if is_unsettled {
+            inner.background.raise();
             return Ok(None);
         }
         let file = match set.files.first() {

@@ -11,6 +11,7 @@
 //! What it does not know: what a batch means, which core owns a shard, when it is time for a snapshot.
 
 mod entry;
+mod rate;
 mod replay;
 #[cfg(test)]
 mod tests;
@@ -21,11 +22,12 @@ use std::cell::{Cell, RefCell};
 pub use entry::{ENTRY_HEADER_BYTES, Entry, entries_of, record_of};
 pub use replay::{ReplayedGroup, WalReplay};
 
-use crate::disk::Disk;
+use crate::disk::{BLOCK_BYTES, Disk};
 use crate::error::{Error, Result};
 use crate::journal::{Journal, JournalOptions};
 use crate::model::ShardId;
 use crate::wait::Signal;
+use rate::WriteRate;
 use watermark::Watermarks;
 
 /// How a WAL is laid out and bounded.
@@ -61,6 +63,7 @@ pub struct Wal<D: Disk> {
     journal: Journal<D>,
     options: WalOptions,
     watermarks: RefCell<Watermarks>,
+    rate: Cell<WriteRate>,
     /// See [`Wal::hold`].
     held_from: Cell<u64>,
     /// Raised when there is upkeep to do, and on close.
@@ -84,11 +87,21 @@ impl<D: Disk> Wal<D> {
             journal,
             options,
             watermarks: RefCell::new(watermarks),
+            rate: Cell::default(),
             held_from: Cell::new(u64::MAX),
             upkeep_wanted: Signal::new(),
             is_closed: Cell::new(false),
             stats: Cell::new(WalStats::default()),
         }
+    }
+
+    /// Notes that about `bytes` of entries are appended next. From the first call on, segments are preallocated only while
+    /// the WAL is written fast.
+    pub fn expect_append(&self, bytes: u64, now_ns: u64) {
+        let mut rate = self.rate.get();
+        let recent_bytes = rate.add(bytes.next_multiple_of(BLOCK_BYTES as u64), now_ns);
+        self.rate.set(rate);
+        self.journal.set_preallocating(recent_bytes > self.options.journal.segment_bytes);
     }
 
     /// Writes the entries as one record and answers its sequence, durable.
@@ -224,6 +237,7 @@ impl<D: Disk> Wal<D> {
     /// Gives all room back: what an idle core does. What is left is one empty file, whose name carries the sequence on;
     /// the next append makes a segment again. Appends meanwhile are safe: what they write is kept.
     pub async fn rest(&self) -> Result<()> {
+        self.rate.take();
         self.journal.rest().await?;
         self.journal.release(self.needed_from()).await?;
         self.journal.drop_spares().await

@@ -134,6 +134,8 @@ pub fn options(wal_id: u64, wal_ids: &[u64]) -> StoreOptions {
         wal_ids_replayed: wal_ids.to_vec(),
         shards: shards(),
         cache_snapshot_bytes: 64 << 10,
+        cache_cold_ns: 5 * SECOND,
+        full_cold_ns: 10 * SECOND,
         ..StoreOptions::new(wal_id, 64 << 20)
     }
 }
@@ -194,6 +196,17 @@ pub async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Result<()> {
         }
     }
     Err(Error::Invalid("background work does not end".to_owned()))
+}
+
+/// Runs background work from `now` until `end`, sleeping as long as each step says.
+pub async fn live_until(store: &Store<SimDisk>, mut now: u64, end: u64) {
+    while now < end {
+        match store.background_step(now, 64 << 10).await.expect("a step") {
+            // The upkeep of the WAL runs in the commit loop.
+            Step::More => futures_lite::future::yield_now().await,
+            Step::IdleUntil(until) => now = until,
+        }
+    }
 }
 
 /// Everything the views hold.

@@ -22,6 +22,8 @@ pub(super) struct Node {
     pub(super) dirty: BTreeSet<usize>,
     /// The length differs and may still become durable.
     pub(super) length_is_dirty: bool,
+    /// Handles that were not closed. A dropped handle still counts, since a real one closes some time later.
+    pub(super) handles: usize,
 }
 
 #[derive(Clone)]
@@ -43,6 +45,9 @@ pub(super) struct State {
     /// Writes, syncs and changes of names so far.
     pub(super) changes: u64,
     pub(super) writes: u64,
+    pub(super) written_bytes: u64,
+    pub(super) removed_while_open: Vec<String>,
+    pub(super) fails_removals: bool,
     pub(super) syncs: u64,
     pub(super) reads: u64,
     pub(super) stop_at_change: Option<(u64, Stopped)>,

@@ -1,0 +1,101 @@
+//! Decides when a shard that is no longer written gets its snapshot and its full compaction.
+//!
+//! Both write some tens of kilobytes however few rows there are, which must not happen after every request of a slow
+//! sender. So they normally wait as long as the options say. They come within seconds only where that cost is small beside
+//! the data, as after a bulk load. See docs/decisions/013-disk-writes-follow-the-data.md.
+
+use std::rc::Rc;
+
+use super::Store;
+use crate::compact::plan::{LEVEL_FULL, ShardFacts};
+use crate::disk::Disk;
+use crate::model::ShardId;
+use crate::shard::{FileSet, Shard};
+
+/// The pauses after which an early snapshot and an early full compaction start.
+const EARLY_SNAPSHOT_NS: u64 = 5 * 1_000_000_000;
+const EARLY_COMPACTION_NS: u64 = 10 * 1_000_000_000;
+/// A cold shard that is nearly full is made full after so long.
+const OVERDUE_NS: u64 = 4 * 3600 * 1_000_000_000;
+
+/// Bytes of cached rows that justify an early snapshot: about 20 times its fixed cost.
+const EARLY_SNAPSHOT_BYTES: u64 = 1 << 20;
+/// Bytes of files that justify an early full compaction: what [`EARLY_SNAPSHOT_BYTES`] of rows compress to.
+const EARLY_COMPACTION_BYTES: u64 = 64 << 10;
+/// Live WAL segments beyond which the shard that holds the oldest one gets an early snapshot. A record takes a whole block,
+/// so a slow sender fills the WAL long before the cache.
+const WAL_SEGMENTS_KEPT: u64 = 2;
+
+impl<D: Disk> Store<D> {
+    /// Returns the shard written least recently among those whose snapshot is due.
+    pub(super) fn gone_cold(&self, now_ns: u64) -> Option<Rc<Shard<D>>> {
+        let (shards, laggard) = (self.0.shards.borrow(), self.laggard_of_long_wal());
+        let waiting = || shards.values().filter(|shard| shard.needs_snapshot());
+        for shard in waiting() {
+            if shard.written_at_ns.get() == 0 {
+                // Filled by a replay, before there was a clock.
+                shard.written_at_ns.set(now_ns);
+            }
+        }
+        waiting()
+            .filter(|shard| now_ns >= self.snapshot_due(shard, laggard))
+            .min_by_key(|shard| (shard.written_at_ns.get(), shard.id))
+            .cloned()
+    }
+
+    /// Returns what the compaction planner needs to know about a shard.
+    pub(super) fn shard_facts(&self, shard: &Shard<D>, set: &FileSet<D>, now_ns: u64) -> ShardFacts {
+        let unfull = set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
+        let unfull_bytes: u64 = unfull.map(|file| file.bytes).sum();
+        // A shard with nothing to compact counts as cold early too, so that the planner stops looking at it.
+        let is_early = unfull_bytes == 0
+            || unfull_bytes >= EARLY_COMPACTION_BYTES
+            || !set.tombstones.is_empty()
+            || shard.is_digest_wanted.get();
+        let wait_ns = if is_early { self.early_compaction_ns() } else { self.0.options.full_cold_ns };
+        let cold_ns = now_ns.saturating_sub(shard.written_at_ns.get());
+        ShardFacts {
+            is_cold: cold_ns >= wait_ns && !shard.needs_snapshot(),
+            is_overdue: cold_ns >= OVERDUE_NS,
+            files_max: shard.merge_files_max.get(),
+        }
+    }
+
+    /// Returns the next time at which a shard may have gone cold.
+    pub(super) fn next_cold(&self, now_ns: u64) -> Option<u64> {
+        let laggard = self.laggard_of_long_wal();
+        let due = |shard: &Rc<Shard<D>>| {
+            if shard.needs_snapshot() {
+                // Further writes can make the snapshot an early one, and they do not wake the background task.
+                return Some(self.snapshot_due(shard, laggard).min(now_ns.saturating_add(EARLY_SNAPSHOT_NS)));
+            }
+            let waits = [self.early_compaction_ns(), self.0.options.full_cold_ns, OVERDUE_NS];
+            let times = waits.map(|wait_ns| shard.written_at_ns.get().saturating_add(wait_ns));
+            times.into_iter().filter(|time| shard.wants_plan.get() && *time > now_ns).min()
+        };
+        self.0.shards.borrow().values().filter_map(due).min()
+    }
+
+    /// Returns the time at which a shard's cache goes to a file, unless it is written again.
+    fn snapshot_due(&self, shard: &Shard<D>, laggard: Option<ShardId>) -> u64 {
+        let is_early = shard.charged.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
+            || laggard == Some(shard.id)
+            || shard.is_digest_wanted.get();
+        let configured_ns = self.0.options.cache_cold_ns;
+        let mut wait_ns = if is_early { configured_ns.min(EARLY_SNAPSHOT_NS) } else { configured_ns };
+        if self.combines(shard) {
+            wait_ns = wait_ns.max(self.early_compaction_ns());
+        }
+        shard.written_at_ns.get().saturating_add(wait_ns)
+    }
+
+    fn early_compaction_ns(&self) -> u64 {
+        self.0.options.full_cold_ns.min(EARLY_COMPACTION_NS)
+    }
+
+    fn laggard_of_long_wal(&self) -> Option<ShardId> {
+        let kept_bytes = WAL_SEGMENTS_KEPT * self.0.options.wal_segment_bytes;
+        let wal = self.0.wal.get().filter(|wal| wal.live_bytes() > kept_bytes)?;
+        wal.laggard().map(|(shard, _)| shard)
+    }
+}

@@ -1,0 +1,104 @@
+//! With default settings, the bytes written to disk follow the data, however slowly it arrives.
+
+use futures_lite::future::block_on;
+use tidemark_engine::disk::BLOCK_BYTES;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::store::{Store, StoreOptions};
+
+use crate::support::{Point, SECOND, live_until, open, read_all, run, shards, write};
+
+fn open_with_defaults(disk: &SimDisk) -> Store<SimDisk> {
+    block_on(open(disk, StoreOptions { shards: shards(), ..StoreOptions::new(0, 256 << 20) })).expect("opens")
+}
+
+/// Returns a point for each of `series` series, in up to two shards.
+fn points(series: u8, time: u64) -> Vec<Point> {
+    let time = 1000 + time as i64;
+    (0..series).map(|tag| Point { measurement: 0, tag, time, fields: vec![(0, tag ^ time as u8)] }).collect()
+}
+
+/// Sends a request at every interval. The disk may take each request's WAL record and `extra_bytes` more.
+fn check(series: u8, interval_s: u64, requests: u64, extra_bytes: u64) {
+    let disk = SimDisk::new(1);
+    let store = open_with_defaults(&disk);
+    let record_bytes = run(&store, async {
+        for request in 1..=requests {
+            let now = request * interval_s * SECOND;
+            write(&store, &points(series, request), now, now).await.expect("written");
+            live_until(&store, now, now + interval_s * SECOND).await;
+        }
+        (store.stats().wal_bytes / requests).next_multiple_of(BLOCK_BYTES as u64)
+    });
+    let per_request = disk.written_bytes() / requests;
+    assert!(
+        per_request <= record_bytes + extra_bytes,
+        "{series} series every {interval_s} s: {per_request} bytes for a record of {record_bytes}"
+    );
+    let store = open_with_defaults(&disk.crash());
+    let stored = run(&store, read_all(&store)).expect("reads");
+    assert_eq!(stored.values().map(|rows| rows.len() as u64).sum::<u64>(), u64::from(series) * requests);
+}
+
+#[test]
+fn a_slow_sender_costs_little_more_than_its_wal_records() {
+    for interval_s in [1, 7, 10, 20, 300] {
+        check(1, interval_s, 100, 512);
+        check(200, interval_s, 100, 512);
+    }
+    // Long enough for several segments and snapshots.
+    check(1, 20, 5000, 512);
+    check(200, 20, 1500, 512);
+}
+
+#[test]
+fn a_rare_sender_costs_a_snapshot_and_no_full_compaction() {
+    // A file and a manifest per request, and a share of the compactions of eight files.
+    check(1, 3600, 100, 3 * BLOCK_BYTES as u64);
+}
+
+#[test]
+fn a_slow_sender_keeps_the_wal_short() {
+    let store = open_with_defaults(&SimDisk::new(1));
+    run(&store, async {
+        for request in 1..=7000 {
+            let now = request * 10 * SECOND;
+            write(&store, &points(1, request), now, now).await.expect("written");
+            live_until(&store, now, now + 10 * SECOND).await;
+            assert!(store.stats().wal_bytes_now <= 20 << 20, "after {request} requests");
+        }
+    });
+}
+
+#[test]
+fn a_bulk_load_gets_spare_segments_and_settles_within_seconds() {
+    let store = open_with_defaults(&SimDisk::new(1));
+    run(&store, async {
+        let mut had_spare = false;
+        for request in 0..400 {
+            let mut points: Vec<Point> = (0..4).flat_map(|step| points(200, 4 * request + step)).collect();
+            points.iter_mut().for_each(|point| point.fields.push((2, 39)));
+            write(&store, &points, SECOND, SECOND).await.expect("written");
+            had_spare |= store.stats().wal_spares_now > 0;
+        }
+        assert!(had_spare, "{:?}", store.stats());
+        live_until(&store, SECOND, 12 * SECOND).await;
+        let stats = store.stats();
+        assert_eq!((stats.cache_rows_now, stats.wal_bytes_now, stats.tsm_files_now), (0, 0, 2));
+    });
+}
+
+#[test]
+fn a_small_shard_settles_within_seconds_when_its_digest_is_wanted() {
+    let store = open_with_defaults(&SimDisk::new(1));
+    run(&store, async {
+        for hour in 1..=3 {
+            let now = hour * 3600 * SECOND;
+            live_until(&store, now - 3599 * SECOND, now).await;
+            write(&store, &points(1, hour), now, now).await.expect("written");
+        }
+        let now = 3 * 3600 * SECOND;
+        assert!(store.content(shards()[2]).await.expect("reads").is_none());
+        live_until(&store, now, now + 12 * SECOND).await;
+        assert!(store.content(shards()[2]).await.expect("reads").is_some());
+    });
+}
