@@ -41,7 +41,7 @@ impl Disk for Void {
         Ok(())
     }
 
-    async fn remove_dir_all(&self, _: &str) -> Result<()> {
+    async fn remove_dir(&self, _: &str) -> Result<()> {
         Ok(())
     }
 

@@ -33,13 +33,22 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the disk failed to take something: a write, a sync or a change of names. After that nothing it said before
+    /// Returns whether a file or directory could not be removed from a disk that still takes writes. That loses nothing, so the
+    /// removal can be retried.
+    pub fn is_failed_removal(&self) -> bool {
+        matches!(self, Self::Io { operation, .. } if operation.starts_with("remove"))
+            && !self.is_failed_write()
+    }
+
+    /// Whether the disk failed to take something: a write, a sync or a new name. After that nothing it said before
     /// can be relied on, and nothing more is written until a restart has read what is really there.
     pub fn is_failed_write(&self) -> bool {
         match self {
             Self::Io { operation, errno, .. } => match &**operation {
                 "write" | "sync" => true,
-                "read" | "open" | "length" | "list" | "free bytes" => *errno == libc::EROFS,
+                "read" | "open" | "length" | "list" | "free bytes" | "remove" | "remove folder" => {
+                    *errno == libc::EROFS
+                }
                 // A name that is gone, or a process out of descriptors, says nothing about the disk.
                 _ => !matches!(*errno, libc::ENOENT | libc::EMFILE | libc::ENFILE | libc::ENOMEM),
             },

@@ -9,15 +9,18 @@
 //! [`ShardView::masks`] gives the spans of one series in one file.
 
 mod cache_view;
+mod directory;
 mod reorder_buffer;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 pub use self::cache_view::CacheView;
+pub(crate) use self::directory::remove_directory;
+use self::directory::remove_leftovers;
 use self::reorder_buffer::{Placed, ReorderBuffer};
 use crate::cache::{Entered, Inserted, Places};
-use crate::compact::file::{ShardFile, file_name, is_file_name};
+use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::Manifest;
 use crate::compact::plan::FileFacts;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
@@ -46,6 +49,8 @@ pub struct Shard<D: Disk> {
     sealed_through: RefCell<Vec<(u64, u64)>>,
     /// Read when first needed.
     files: RefCell<Option<FileSet<D>>>,
+    /// Paths of the files that were set aside then, until they are reported.
+    pub(crate) orphans: RefCell<Vec<String>>,
     /// `files` has tombstones that the manifest on the disk has not.
     is_ahead: Cell<bool>,
     /// Somebody has asked for its rows since the start.
@@ -205,6 +210,7 @@ impl<D: Disk> Shard<D> {
             hot_through: RefCell::default(),
             sealed_through: RefCell::default(),
             files: RefCell::new(None),
+            orphans: RefCell::default(),
             is_ahead: Cell::new(false),
             is_read: Cell::new(false),
             reading: Gate::new(),
@@ -267,12 +273,7 @@ impl<D: Disk> Shard<D> {
         }
         let entries = disk.list(&self.folder).await?;
         let manifest = Manifest::read(disk, &self.folder, &entries).await?;
-        for entry in &entries {
-            let is_named = manifest.files.iter().any(|file| file_name(file.id) == entry.name);
-            if is_file_name(&entry.name) && !is_named {
-                disk.remove_file(&format!("{}/{}", self.folder, entry.name)).await?;
-            }
-        }
+        *self.orphans.borrow_mut() = remove_leftovers(disk, &self.folder, &entries, &manifest).await?;
         let set = FileSet::new(manifest, &[], disk, &self.folder, cache)?;
         *self.files.borrow_mut() = Some(set.clone());
         Ok(set)
@@ -281,6 +282,13 @@ impl<D: Disk> Shard<D> {
     /// The files, when they were read already.
     pub(crate) fn known_files(&self) -> Option<FileSet<D>> {
         self.files.borrow().clone()
+    }
+
+    /// Returns whether a view or a copy refers to any of the files.
+    pub(crate) fn has_shared_files(&self) -> bool {
+        let is_shared =
+            |set: &FileSet<D>| Rc::strong_count(&set.files) > 1 || set.files.iter().any(ShardFile::is_shared);
+        self.files.borrow().as_ref().is_some_and(is_shared)
     }
 
     /// The caches, with what was held back.

@@ -20,6 +20,7 @@ mod delete;
 mod incoming;
 mod outgoing;
 mod recent;
+mod removal;
 mod replay;
 mod scrubbing;
 mod shard_stats;
@@ -33,7 +34,7 @@ use std::rc::Rc;
 use hashbrown::HashSet;
 
 use crate::compact::file::ShardFile;
-use crate::disk::Disk;
+use crate::disk::{Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes, Verdict};
 use crate::index::registrar::{Damages, Registrar};
@@ -53,6 +54,8 @@ use commit::Pending;
 pub use content::{Content, ContentReader};
 use outgoing::Outgoing;
 pub use recent::Recent;
+pub use removal::RemovalNotice;
+use removal::Removals;
 use replay::Orphan;
 use scrubbing::Scrubbing;
 pub use sweep::{LiveShards, Swept};
@@ -264,6 +267,7 @@ struct Inner<D: Disk> {
     scrubbing: RefCell<Scrubbing<D>>,
     /// Files no manifest names any more, until their last reader is gone.
     replaced: RefCell<Vec<Rc<ShardFile<D>>>>,
+    removals: Removals<D>,
     /// Files that are being copied elsewhere.
     outgoing: RefCell<Vec<Outgoing<D>>>,
     /// (shard, sequence) in the own WAL of shards that are gone; only during replay.
@@ -343,6 +347,7 @@ impl<D: Disk> Store<D> {
             is_merging: Cell::new(false),
             scrubbing: RefCell::default(),
             replaced: RefCell::new(Vec::new()),
+            removals: Removals::default(),
             outgoing: RefCell::new(Vec::new()),
             unneeded: RefCell::new(Vec::new()),
             orphans: RefCell::new(Vec::new()),
@@ -452,28 +457,6 @@ impl<D: Disk> Store<D> {
             }
         }
         Ok(views)
-    }
-
-    /// Removes a shard with all its data. What the WAL still holds of it is skipped at replay: `placement` says `Gone`. A shard that is
-    /// another node's now may come back later, and begins anew then.
-    pub async fn drop_shard(&self, shard: ShardRef) -> Result<()> {
-        let inner = &*self.0;
-        let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
-        inner.dropped.borrow_mut().insert(shard.shard);
-        dropped.is_dropped.set(true);
-        self.note_schema_change();
-        let _inside = inner.structure.enter().await;
-        self.abandon_merge_of(shard.shard).await?;
-        self.uncharge(&dropped);
-        if let Some(wal) = inner.wal.get() {
-            wal.forget_shard(shard.shard);
-        }
-        inner.stats.borrow_mut().shards_dropped += 1;
-        inner.room.raise();
-        self.watch(inner.disk.remove_dir_all(&dropped.folder).await)?;
-        inner.removed.borrow_mut().insert(shard.shard);
-        self.let_back();
-        Ok(())
     }
 
     /// What the start found in each WAL it read, damage above all.
@@ -625,7 +608,7 @@ impl<D: Disk> Store<D> {
         let _inside = inner.structure.enter().await;
         let running = inner.running.borrow_mut().take();
         if let Some(running) = running {
-            running.merge.abandon().await?;
+            ignore_failed_removal(running.merge.abandon().await)?;
         }
         if snapshot && self.refusal().is_none() {
             let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();

@@ -8,6 +8,7 @@ mod formats;
 mod idle;
 mod oracle;
 mod overwrites;
+mod removal;
 mod start;
 mod support;
 mod tsm_sample;

@@ -32,7 +32,7 @@ use super::request::{
     KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered, SenderCount, StatementStats, TaggedStats,
 };
 use super::scans::next_piece;
-use super::start::log_field_damages;
+use super::start::{log_field_damages, log_removal_notice};
 use super::under_way::{Debts, GapClocks, Lag};
 use super::{CoreReply, CoreRequest, CoreStats, Cores, Local, Message, PulledScan, ScanPiece};
 use crate::meta::{Applied, Command, Data, Decision, MetaError, MetaStore, Outcome, OwnerState};
@@ -144,6 +144,7 @@ pub(super) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
     let mut watch = MergeWatch::default();
     loop {
         log_field_damages(&store);
+        store.take_removal_notices().into_iter().for_each(log_removal_notice);
         while let Some(error) = store.take_scrub_damage() {
             tracing::error!(%error, "reading the files again: damage");
         }
@@ -367,10 +368,12 @@ impl<D: Disk> Server<D> {
     }
 
     async fn drop_shards(&self, shards: Vec<ShardRef>) -> Result<()> {
+        let mut outcome = Ok(());
         for shard in shards {
-            self.store.drop_shard(shard).await?;
+            // An error must not keep the other shards alive.
+            outcome = outcome.and(self.store.drop_shard(shard).await);
         }
-        Ok(())
+        outcome
     }
 
     /// Has a command decided, and answers once every core has the state it was decided in; and every node that keeps up.

@@ -16,7 +16,9 @@ use tidemark_engine::journal::{Damage, Progress, ReplayReport};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::pool::PoolLimits;
 use tidemark_engine::scan::request::ShardRef;
-use tidemark_engine::store::{ForeignEntry, LiveShards, Placement, ReplayedWal, Store, StoreOptions};
+use tidemark_engine::store::{
+    ForeignEntry, LiveShards, Placement, RemovalNotice, ReplayedWal, Store, StoreOptions,
+};
 use tidemark_engine::{Error, Result};
 use tidemark_net::socket::uring::Accepted;
 
@@ -315,6 +317,12 @@ async fn sweep<D: Disk>(store: &Store<D>, data: &Data, node: NodeId) -> Result<(
     for folder in swept.removed {
         tracing::info!(folder, "removed what was left of a dropped shard");
     }
+    for directory in swept.foreign {
+        log_removal_notice(RemovalNotice::ForeignFiles { directory });
+    }
+    for error in swept.failed {
+        tracing::warn!(%error, "failed to remove a dropped shard; the next startup tries again");
+    }
     for folder in swept.unknown {
         tracing::error!(
             folder,
@@ -343,6 +351,20 @@ fn log_replays<D: Disk>(store: &Store<D>) {
         if damages_unlisted > 0 {
             tracing::error!(wal_id, damages_unlisted, "WAL damaged in more places than are listed");
         }
+    }
+}
+
+pub fn log_removal_notice(notice: RemovalNotice) {
+    match notice {
+        RemovalNotice::Failed(error) => tracing::warn!(%error, "failed to remove unused files; will retry"),
+        RemovalNotice::ForeignFiles { directory } => {
+            tracing::warn!(directory, "kept the directory of a dropped shard, because it holds other files");
+        }
+        RemovalNotice::Orphan { path } => tracing::warn!(
+            path,
+            "set a file aside because its shard has no manifest; unless the server stopped during the shard's first \
+             snapshot, restore the shard from a backup"
+        ),
     }
 }
 

@@ -234,6 +234,16 @@ mod tests {
     }
 
     #[test]
+    fn only_directories_named_after_a_core_are_wals() {
+        let wal = tempfile::tempdir().unwrap();
+        for name in ["0", "12", "007", "20260101", "0.bak", "lost+found"] {
+            fs::create_dir(wal.path().join(name)).unwrap();
+        }
+        fs::write(wal.path().join("5"), "notes").unwrap();
+        assert_eq!(wal_ids(wal.path()), [0, 12]);
+    }
+
+    #[test]
     fn cores_follow_cpus_and_memory() {
         let divided = Resources::divide(&config(""), &host(8, 16 << 30)).unwrap();
         assert_eq!((divided.cores, divided.core_bytes), (8, 1 << 30));

@@ -30,18 +30,11 @@ impl<D: Disk> Drop for Opening<D> {
     }
 }
 
-const SUFFIX: &str = ".tsm";
+pub(crate) const SUFFIX: &str = ".tsm";
 
 /// The name of a file inside its shard's folder.
 pub fn file_name(id: u64) -> String {
     format!("{id:09}{SUFFIX}")
-}
-
-/// Whether a name is that of a TSM file, finished or not.
-pub(crate) fn is_file_name(name: &str) -> bool {
-    name.split_once('.').is_some_and(|(id, rest)| {
-        !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()) && rest.starts_with(&SUFFIX[1..])
-    })
 }
 
 impl<D: Disk> ShardFile<D> {
@@ -92,8 +85,16 @@ impl<D: Disk> ShardFile<D> {
         self.opening.reader.borrow().is_some()
     }
 
-    /// Lets the open file go; it is opened again when needed.
-    pub(crate) fn close(&self) {
-        self.opening.reader.borrow_mut().take();
+    /// Returns whether anything but this handle refers to the file.
+    pub(crate) fn is_shared(self: &Rc<Self>) -> bool {
+        Rc::strong_count(self) > 1 || Rc::strong_count(&self.opening) > 1
+    }
+
+    /// Closes the file unless it is being read; it is opened again when needed.
+    pub(crate) async fn close(&self) {
+        let reader = self.opening.reader.borrow_mut().take();
+        if let Some(reader) = reader {
+            reader.close().await;
+        }
     }
 }

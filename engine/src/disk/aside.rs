@@ -117,7 +117,7 @@ mod tests {
             };
             disk.remove_file("a/1").await.expect("removed");
             disk.rename("a/2", "a/4").await.expect("renamed");
-            disk.remove_dir_all("b").await.expect("removed");
+            disk.remove_dir("b").await.expect("removed");
             disk.create_dir_all("b").await.expect("made");
             let file = disk.open("a/3", OpenMode::Write).await.expect("opened");
             let mut buffer = AlignedBuffer::new();

@@ -11,11 +11,13 @@
 mod aside;
 mod buffer;
 pub mod plain;
+mod removal;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod uring;
 
 pub use buffer::AlignedBuffer;
+pub use removal::{Removed, ignore_failed_removal, remove_own_files};
 
 use crate::error::Result;
 
@@ -51,8 +53,8 @@ pub trait Disk: Clone + 'static {
     async fn rename(&self, from: &str, to: &str) -> Result<()>;
     /// Removing what is not there is no error.
     async fn remove_file(&self, path: &str) -> Result<()>;
-    /// Removes a folder and all in it; what is not there is no error.
-    async fn remove_dir_all(&self, path: &str) -> Result<()>;
+    /// Removes an empty directory; a missing one is no error. There is no recursive removal: see [`remove_own_files`].
+    async fn remove_dir(&self, path: &str) -> Result<()>;
     /// Creates a folder and its parents. They survive a power cut when it answers, also those that were there before:
     /// another core may have made them a moment ago.
     async fn create_dir_all(&self, path: &str) -> Result<()>;

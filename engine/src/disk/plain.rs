@@ -84,12 +84,12 @@ impl Disk for PlainDisk {
         told("remove", &path, absent_is_fine(fs::remove_file(&path)))
     }
 
-    async fn remove_dir_all(&self, path: &str) -> Result<()> {
+    async fn remove_dir(&self, path: &str) -> Result<()> {
         if let Some(aside) = &self.aside {
             return told("remove", path.as_ref(), aside.remove(path.as_ref()));
         }
         let path = self.path(path);
-        told("remove", &path, absent_is_fine(fs::remove_dir_all(&path)))
+        told("remove", &path, absent_is_fine(fs::remove_dir(&path)))
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {

@@ -417,25 +417,15 @@ impl Disk for SimDisk {
         }
     }
 
-    async fn remove_dir_all(&self, path: &str) -> Result<()> {
+    async fn remove_dir(&self, path: &str) -> Result<()> {
         let path = normal(path);
-        let prefix = format!("{path}/");
-        loop {
-            // The deepest name first; each is a change of its own.
-            let last = {
-                let state = self.state.borrow();
-                let inside = state.names.keys().rev().find(|name| name.starts_with(&prefix)).cloned();
-                inside.or_else(|| state.names.contains_key(&path).then(|| path.clone()))
-            };
-            let Some(last) = last else {
-                return self.while_running("remove", &path).await;
-            };
-            if !self.state.borrow().is_dir(&last) {
-                self.remove_file(&last).await?;
-                continue;
-            }
-            self.change_names("remove", &last, vec![(last.clone(), None)]).await?;
+        if !self.state.borrow().is_dir(&path) {
+            return self.while_running("remove folder", &path).await;
         }
+        if self.state.borrow().names.keys().any(|name| parent_of(name) == path) {
+            return Err(io_error("remove folder", &path, libc::ENOTEMPTY));
+        }
+        self.change_names("remove folder", &path, vec![(path.clone(), None)]).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {

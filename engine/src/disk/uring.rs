@@ -243,8 +243,8 @@ impl Disk for UringDisk {
         self.names("remove", &self.path(path), calls).await
     }
 
-    async fn remove_dir_all(&self, path: &str) -> Result<()> {
-        let calls = |path: &Path| absent_is_fine(std::fs::remove_dir_all(path));
+    async fn remove_dir(&self, path: &str) -> Result<()> {
+        let calls = |path: &Path| absent_is_fine(std::fs::remove_dir(path));
         self.names("remove folder", &self.path(path), calls).await
     }
 
@@ -609,8 +609,10 @@ pub(crate) mod tests {
             disk.remove_file("a/b/two").await.unwrap();
             disk.remove_file("a/b/two").await.unwrap();
             assert_eq!(disk.list("a/b").await.unwrap(), [folder]);
-            disk.remove_dir_all("a").await.unwrap();
-            disk.remove_dir_all("a").await.unwrap();
+            assert!(disk.remove_dir("a").await.is_err_and(|error| error.is_failed_removal()));
+            for directory in ["a/b/c", "a/b", "a", "a"] {
+                disk.remove_dir(directory).await.unwrap();
+            }
             assert!(disk.list("").await.unwrap().is_empty() && disk.list("a").await.unwrap().is_empty());
             assert!(disk.free_bytes().await.unwrap() > 0);
         });

@@ -23,7 +23,7 @@ mod writer;
 
 pub use record::{RECORD_BYTES_MAX, RECORD_HEADER_BYTES, Record};
 pub use replay::{Damage, Progress, Replay, ReplayReport, Replayed};
-pub use segment::SegmentId;
+pub use segment::{SegmentId, remove_journal};
 pub use writer::{Appended, Journal};
 
 /// Sequence of the first record of a new journal.

@@ -18,7 +18,7 @@ use super::record::{Header, RECORD_HEADER_BYTES, looks_begun};
 use super::segment::{Name, Segment, SegmentId, parse_name, segment_name};
 use super::writer::{Journal, Opened};
 use super::{FIRST_SEQUENCE, JournalOptions};
-use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
+use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 
 /// Bytes of one read where the disk could not read a whole segment: an unreadable sector costs this much at most.
@@ -77,6 +77,8 @@ pub struct Replay<D: Disk> {
     segments: Vec<Segment>,
     /// Files that [`Replay::finish`] removes.
     leftovers: Vec<String>,
+    /// Segments that a snapshot has replaced.
+    superseded: Vec<Segment>,
     spares: Vec<u64>,
     epoch_max: u64,
     /// The segment being read, and how far.
@@ -135,6 +137,7 @@ impl<D: Disk> Replay<D> {
             options,
             segments: Vec::new(),
             leftovers: Vec::new(),
+            superseded: Vec::new(),
             spares: Vec::new(),
             epoch_max: 0,
             position: 0,
@@ -151,7 +154,7 @@ impl<D: Disk> Replay<D> {
     }
 
     async fn read_names(&mut self) -> Result<()> {
-        for entry in self.disk.list(&self.folder).await? {
+        for entry in self.disk.list(&self.folder).await?.into_iter().filter(|entry| !entry.is_dir) {
             match parse_name(&entry.name) {
                 Name::Segment { id, is_snapshot } => {
                     self.epoch_max = self.epoch_max.max(id.epoch);
@@ -180,9 +183,7 @@ impl<D: Disk> Replay<D> {
         }
         self.segments.sort_by_key(|segment| segment.id);
         if let Some(newest) = self.segments.iter().rposition(|segment| segment.is_snapshot) {
-            for replaced in self.segments.drain(..newest) {
-                self.leftovers.push(replaced.name());
-            }
+            self.superseded = self.segments.drain(..newest).collect();
         }
         if let Some(oldest) = self.segments.first() {
             self.expected = oldest.id.first;
@@ -302,12 +303,13 @@ impl<D: Disk> Replay<D> {
         self.disk.create_dir_all(&self.folder).await?;
         if !self.leftovers.is_empty() {
             for name in &self.leftovers {
-                self.disk.remove_file(&format!("{}/{name}", self.folder)).await?;
+                ignore_failed_removal(self.disk.remove_file(&format!("{}/{name}", self.folder)).await)?;
             }
             self.disk.sync_dir(&self.folder).await?;
         }
         let opened = Opened {
             segments: self.segments,
+            superseded: self.superseded,
             spares: self.spares,
             next_epoch: self.epoch_max + 1,
             next_sequence: self.expected,

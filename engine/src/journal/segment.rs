@@ -4,10 +4,12 @@
 //!   segment to segment; each record repeats it, so the old contents of a recycled file are never taken for records.
 //! - `<epoch>-<first sequence>.snap`: a segment that replaces all before it.
 //! - `<epoch>.spare`: a segment to be recycled. The number is the last epoch it was used under.
-//! - `*.tmp`: unfinished, removed at the next start.
+//! - `new.tmp`, `spare.tmp`, `snapshot.tmp`: unfinished, removed at the next start.
+//!
+//! Any other file, and any directory, is foreign and is left alone.
 
 use super::QUARANTINE;
-use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode};
+use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode, Removed, remove_own_files};
 use crate::error::Result;
 
 /// Which segment: its epoch, and the sequence of its first record.
@@ -60,7 +62,7 @@ pub(super) fn parse_name(name: &str) -> Name {
         return Name::Foreign;
     };
     match extension {
-        "tmp" => Name::Temporary,
+        "tmp" if matches!(stem, "new" | "spare" | "snapshot") => Name::Temporary,
         "spare" => hex(stem).map_or(Name::Foreign, |epoch| Name::Spare { epoch }),
         "seg" | "snap" => {
             let numbers = stem.split_once('-').and_then(|(epoch, first)| Some((hex(epoch)?, hex(first)?)));
@@ -72,6 +74,16 @@ pub(super) fn parse_name(name: &str) -> Name {
         }
         _ => Name::Foreign,
     }
+}
+
+fn is_journal_file(name: &str) -> bool {
+    parse_name(name) != Name::Foreign
+}
+
+/// Removes a closed journal, with its quarantined segments. Foreign files stay.
+pub async fn remove_journal<D: Disk>(disk: &D, folder: &str) -> Result<Removed> {
+    remove_own_files(disk, &format!("{folder}/{QUARANTINE}"), is_journal_file).await?;
+    remove_own_files(disk, folder, is_journal_file).await
 }
 
 /// Exactly 16 lower-case hex digits, so that a name has one spelling.
@@ -107,7 +119,8 @@ async fn write_zeros_to<F: DiskFile>(file: &F, length: u64) -> Result<()> {
 pub(super) async fn quarantine<D: Disk>(disk: &D, folder: &str, name: &str) -> Result<()> {
     let aside = format!("{folder}/{QUARANTINE}");
     disk.create_dir_all(&aside).await?;
-    let kept = disk.list(&aside).await?;
+    let mut kept = disk.list(&aside).await?;
+    kept.retain(|entry| !entry.is_dir && is_journal_file(&entry.name));
     for old in kept.iter().take((kept.len() + 1).saturating_sub(super::QUARANTINED_SEGMENTS_MAX)) {
         disk.remove_file(&format!("{aside}/{}", old.name)).await?;
     }

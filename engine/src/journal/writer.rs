@@ -7,7 +7,7 @@ use std::rc::Rc;
 use super::record::{Packed, Packer, Place};
 use super::segment::{Segment, SegmentId, quarantine, spare_name, write_zeros};
 use super::{JournalOptions, Record, Replay, ReplayReport};
-use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
+use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::wait::Gate;
 
@@ -66,6 +66,7 @@ struct Active<F> {
 /// What a replay hands over.
 pub(super) struct Opened {
     pub segments: Vec<Segment>,
+    pub superseded: Vec<Segment>,
     pub spares: Vec<u64>,
     pub next_epoch: u64,
     pub next_sequence: u64,
@@ -113,7 +114,7 @@ impl<D: Disk> Journal<D> {
         let state = State {
             sealed,
             active,
-            superseded: Vec::new(),
+            superseded: opened.superseded,
             spares: opened.spares,
             next_sequence: opened.next_sequence,
             next_epoch: opened.next_epoch,
@@ -122,7 +123,7 @@ impl<D: Disk> Journal<D> {
             is_marked: true,
             refusal: None,
         };
-        Ok(Self {
+        let journal = Self {
             disk,
             folder,
             options,
@@ -130,7 +131,9 @@ impl<D: Disk> Journal<D> {
             packer: RefCell::new(Packer::new(options.compression)),
             writing: Gate::new(),
             upkeep: Gate::new(),
-        })
+        };
+        ignore_failed_removal(journal.remove_superseded().await)?;
+        Ok(journal)
     }
 
     /// Appends one body; durable when it answers.
@@ -165,10 +168,12 @@ impl<D: Disk> Journal<D> {
             self.check_writable()?;
             self.write_snapshot(packed).await?;
         }
-        self.remove_superseded().await
+        // The next rewrite or release tries again.
+        ignore_failed_removal(self.remove_superseded().await)
     }
 
-    /// Gives up segments whose every record has a lower sequence than `below`, oldest first.
+    /// Gives up segments whose every record has a lower sequence than `below`, oldest first. After a failed removal
+    /// the journal still takes records, and the next call tries again.
     pub async fn release(&self, below: u64) -> Result<()> {
         let _inside = self.upkeep.enter().await;
         self.remove_superseded().await?;
@@ -267,12 +272,16 @@ impl<D: Disk> Journal<D> {
     /// Removes the spares: what an idle core does.
     pub async fn drop_spares(&self) -> Result<()> {
         let _inside = self.upkeep.enter().await;
-        let spares = std::mem::take(&mut self.state.borrow_mut().spares);
+        let mut spares = std::mem::take(&mut self.state.borrow_mut().spares);
         if spares.is_empty() {
             return Ok(());
         }
-        for epoch in spares {
-            self.disk.remove_file(&self.path(&spare_name(epoch))).await?;
+        while let Some(&epoch) = spares.last() {
+            if let Err(error) = self.disk.remove_file(&self.path(&spare_name(epoch))).await {
+                self.state.borrow_mut().spares.extend(spares);
+                return Err(error);
+            }
+            spares.pop();
         }
         self.disk.sync_dir(&self.folder).await
     }
@@ -531,6 +540,8 @@ impl<D: Disk> Journal<D> {
 
     async fn write_snapshot_file(&self, path: &str, id: SegmentId, packed: Vec<Packed>) -> Result<()> {
         let durable = id.first + packed.len() as u64 - 1;
+        // A leftover of the same name could be longer than what is written now.
+        self.disk.remove_file(path).await?;
         let file = self.disk.open(path, OpenMode::Write).await?;
         let mut at = 0;
         for (position, packed) in packed.into_iter().enumerate() {
@@ -602,11 +613,12 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// What a failed write, sync or change of names means: read-only from now on, unless the disk was merely full, or the
-    /// process had no descriptor left for another file.
+    /// What a failed write, sync or change of names means: read-only from now on, unless the disk was merely full, the
+    /// process had no descriptor left for another file, or a file could not be removed.
     fn refuse(&self, error: Error) -> Error {
         match error {
             Error::DiskFull { .. } => return error,
+            _ if error.is_failed_removal() => return error,
             Error::Io { errno: libc::EMFILE | libc::ENFILE, .. } => {
                 return Error::Full { what: "the table of open files".into() };
             }

@@ -1,4 +1,4 @@
-//! Background work in steps: snapshots, merges, and the removal of replaced files.
+//! Background work in steps: snapshots, merges, and removals (removal.rs).
 //!
 //! What is done first: a snapshot when memory or the WAL asks for it, then the merge under way, then a new plan; last of all
 //! files are read again.
@@ -9,7 +9,6 @@ use std::rc::Rc;
 use super::versions::floor_of;
 use super::{Step, Store};
 use crate::codec::Temperature;
-use crate::compact::file::ShardFile;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::Merge;
 use crate::compact::plan::{LEVEL_FULL, LEVEL_SNAPSHOT, Plan, plan};
@@ -69,7 +68,7 @@ impl<D: Disk> Store<D> {
         self.placed().await?;
         let _inside = inner.structure.enter().await;
         self.forget_outgoing(now_ns);
-        self.remove_replaced().await?;
+        self.remove_unused(now_ns).await?;
         if let Some(shard) = self.pressing() {
             shard.seal_but_for_late(self.unfinished());
             if !self.waits_for_more(&shard) {
@@ -122,6 +121,7 @@ impl<D: Disk> Store<D> {
         inner.wal_written_at_ns.set(now_ns);
         match wal.rest().await {
             Ok(()) | Err(Error::DiskFull { .. }) => Ok(true),
+            Err(error) if error.is_failed_removal() => self.retry_removal(error).map(|()| true),
             Err(error) => Err(error),
         }
     }
@@ -235,7 +235,7 @@ impl<D: Disk> Store<D> {
         shard.switch(files, true);
         shard.wants_plan.set(true);
         if shard.is_dropped.get() {
-            return inner.disk.remove_dir_all(&shard.folder).await;
+            return Ok(());
         }
         self.charge(shard);
         let own = through.iter().find(|(wal_id, _)| *wal_id == inner.options.wal_id);
@@ -346,21 +346,6 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    async fn remove_replaced(&self) -> Result<()> {
-        let inner = &*self.0;
-        let free: Vec<Rc<ShardFile<D>>> = {
-            let mut replaced = inner.replaced.borrow_mut();
-            let (free, held) = replaced.drain(..).partition(|file| Rc::strong_count(file) == 1);
-            *replaced = held;
-            free
-        };
-        for file in free {
-            file.close();
-            inner.disk.remove_file(file.path()).await?;
-        }
-        Ok(())
-    }
-
     /// Looks for a shard that has something to merge and starts it; false when there is none.
     async fn start_merge(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
@@ -446,7 +431,7 @@ impl<D: Disk> Store<D> {
         if self.0.wal.get().is_some_and(|wal| wal.can_rest()) {
             due = due.min(self.0.wal_written_at_ns.get().saturating_add(WAL_REST_NS));
         }
-        due.min(self.scrub_due().unwrap_or(u64::MAX)).max(now_ns + 1)
+        self.scrub_due().into_iter().chain(self.removal_due(now_ns)).fold(due, u64::min).max(now_ns + 1)
     }
 }
 

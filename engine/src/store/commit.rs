@@ -215,7 +215,8 @@ impl<D: Disk> Store<D> {
     pub async fn commit_loop(&self) {
         let Some(wal) = self.0.wal.get() else { return };
         let upkeep = wal.upkeep_loop(|failed| {
-            let _ = self.watch::<()>(Err(failed));
+            let _ =
+                self.watch(if failed.is_failed_removal() { self.retry_removal(failed) } else { Err(failed) });
         });
         zip(self.place(), zip(self.commit_groups(), upkeep)).await;
     }

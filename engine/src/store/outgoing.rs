@@ -165,6 +165,11 @@ impl<D: Disk> Store<D> {
         bytes
     }
 
+    /// Ends the copies of a dropped shard.
+    pub(super) fn release_outgoing(&self, shard: ShardId) {
+        self.0.outgoing.borrow_mut().retain(|held| held.shard != shard);
+    }
+
     /// Lets files go that nobody fetches any more.
     pub(super) fn forget_outgoing(&self, now_ns: u64) {
         self.0.outgoing.borrow_mut().retain(|held| held.until_ns > now_ns);

@@ -6,7 +6,7 @@
 //! catalogue does not know yet; they stay in this core's WALs until [`Store::release_foreign`].
 
 use super::backlog::Found;
-use super::{EntryKind, ForeignEntry, Placement, ReplayedWal, Store};
+use super::{EntryKind, ForeignEntry, Placement, RemovalNotice, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -85,6 +85,9 @@ impl<D: Disk> Store<D> {
         for shards in shards.chunks(FOLDERS_AT_ONCE) {
             let reading = shards.iter().map(|shard| shard.file_set(&inner.disk, &inner.block_cache));
             together(reading.collect()).await.into_iter().try_for_each(|set| set.map(drop))?;
+        }
+        for path in shards.iter().flat_map(|shard| shard.orphans.take()) {
+            self.note_removal(RemovalNotice::Orphan { path });
         }
         Ok(())
     }

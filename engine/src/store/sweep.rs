@@ -3,15 +3,17 @@
 //! They stay when the power goes between the decision to drop a shard and its removal; a group's field types stay until
 //! the next start after its last shard is gone. A folder is removed only when the catalogue says so in two ways: it does
 //! not list it as live, and it has once given its number out. A catalogue that is lost, or older than the data, takes
-//! nothing with it.
+//! nothing with it. Files that the engine did not create stay, and so does the directory that holds them.
 
 use hashbrown::HashMap;
 
 use super::Store;
 use super::replay::FOLDERS_AT_ONCE;
-use crate::disk::{DirEntry, Disk};
-use crate::error::Result;
+use crate::disk::{DirEntry, Disk, Removed, remove_own_files};
+use crate::error::{Error, Result};
+use crate::journal::remove_journal;
 use crate::model::{ShardGroupId, ShardId};
+use crate::shard::remove_directory;
 use crate::together::together;
 
 /// What the catalogue knows about folders.
@@ -25,12 +27,26 @@ pub struct LiveShards {
 }
 
 /// What a sweep did.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Swept {
     /// Folders removed, each a shard or a whole group.
     pub removed: Vec<String>,
     /// Folders with numbers the catalogue never gave out; they are left alone.
     pub unknown: Vec<String>,
+    /// Directories that stay because they hold foreign files.
+    pub foreign: Vec<String>,
+    /// Why directories could not be removed. The next startup tries again.
+    pub failed: Vec<Error>,
+}
+
+impl Swept {
+    fn note(&mut self, folder: String, outcome: Result<Removed>) {
+        match outcome {
+            Ok(Removed::Entirely) => self.removed.push(folder),
+            Ok(Removed::ExceptForeignFiles) => self.foreign.push(folder),
+            Err(error) => self.failed.push(error),
+        }
+    }
 }
 
 impl<D: Disk> Store<D> {
@@ -53,8 +69,8 @@ impl<D: Disk> Store<D> {
                 continue;
             }
             let Some(shards) = live.groups.get(&group).filter(|shards| !shards.is_empty()) else {
-                inner.disk.remove_dir_all(&folder).await?;
-                swept.removed.push(folder);
+                let outcome = self.remove_group(&folder, live.last_shard).await;
+                swept.note(folder, outcome);
                 continue;
             };
             kept.push((folder, shards));
@@ -66,6 +82,20 @@ impl<D: Disk> Store<D> {
             }
         }
         Ok(swept)
+    }
+
+    /// Removes a group that has no live shard.
+    async fn remove_group(&self, folder: &str, last_shard: ShardId) -> Result<Removed> {
+        let disk = &self.0.disk;
+        for entry in disk.list(folder).await?.iter().filter(|entry| entry.is_dir) {
+            let path = format!("{folder}/{}", entry.name);
+            if entry.name == "fields" {
+                remove_journal(disk, &path).await?;
+            } else if number_of(&entry.name).is_some_and(|shard| ShardId(shard) <= last_shard) {
+                remove_directory(disk, &path).await?;
+            }
+        }
+        remove_own_files(disk, folder, |_| false).await
     }
 
     /// `shards`: those of the group that are live.
@@ -85,8 +115,8 @@ impl<D: Disk> Store<D> {
             if shard > last_shard {
                 swept.unknown.push(folder);
             } else if !shards.contains(&shard) {
-                self.0.disk.remove_dir_all(&folder).await?;
-                swept.removed.push(folder);
+                let outcome = remove_directory(&self.0.disk, &folder).await;
+                swept.note(folder, outcome);
             }
         }
         Ok(())

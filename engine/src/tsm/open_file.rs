@@ -109,6 +109,14 @@ impl<D: Disk> OpenFile<D> {
         Ok(opened)
     }
 
+    /// Closes the descriptor, unless a read is using it.
+    pub async fn close(&self) {
+        if let Some(file) = self.handle.file.take().and_then(Rc::into_inner) {
+            // Nothing was written to it, so an error loses nothing.
+            let _ = file.close().await;
+        }
+    }
+
     pub async fn length(&self) -> Result<u64> {
         self.file().await?.length().await
     }

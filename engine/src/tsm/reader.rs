@@ -149,6 +149,13 @@ impl EncodedPositions<'_> {
 }
 
 impl<D: Disk> TsmReader<D> {
+    /// Closes the file if this is the last handle, and waits for that. A dropped handle closes some time later.
+    pub(crate) async fn close(self) {
+        if Rc::strong_count(&self.inner) == 1 {
+            self.inner.file.close().await;
+        }
+    }
+
     /// Opens a file: one read, two when its top level is big.
     pub async fn open(disk: &D, path: &str, cache: Rc<BlockCache>) -> Result<Self> {
         let file = OpenFile::open(disk, path, cache.open_files()).await?;

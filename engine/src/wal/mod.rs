@@ -22,7 +22,7 @@ use std::cell::{Cell, RefCell};
 pub use entry::{ENTRY_HEADER_BYTES, Entry, entries_of, record_of};
 pub use replay::{ReplayedGroup, WalReplay};
 
-use crate::disk::{BLOCK_BYTES, Disk};
+use crate::disk::{BLOCK_BYTES, Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::journal::{Journal, JournalOptions};
 use crate::model::ShardId;
@@ -217,6 +217,11 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Makes [`Wal::upkeep_loop`] run another round.
+    pub fn request_upkeep(&self) {
+        self.upkeep_wanted.raise();
+    }
+
     /// One round of what [`Wal::upkeep_loop`] does.
     pub async fn upkeep(&self) -> Result<()> {
         let spare = self.journal.make_spare().await;
@@ -248,7 +253,7 @@ impl<D: Disk> Wal<D> {
         self.is_closed.set(true);
         self.upkeep_wanted.raise();
         if self.can_rest() {
-            match self.rest().await {
+            match ignore_failed_removal(self.rest().await) {
                 // Then the next start replays what it would not have to.
                 Ok(()) | Err(Error::DiskFull { .. }) => {}
                 Err(error) => return Err(error),

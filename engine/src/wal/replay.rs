@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use super::entry::entries_of;
 use super::watermark::Watermarks;
 use super::{Entry, Wal, WalOptions, folder};
-use crate::disk::Disk;
+use crate::disk::{Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::journal::{JournalOptions, Progress, Replay, ReplayReport};
 use crate::model::ShardId;
@@ -93,8 +93,9 @@ impl<D: Disk> WalReplay<D> {
     pub async fn retire(self, known: u64) -> Result<()> {
         let (journal, _) = self.journal.with_options(JournalOptions::growing()).finish(known).await?;
         journal.roll().await?;
-        journal.release(u64::MAX).await?;
-        journal.drop_spares().await?;
+        // The next startup skips what stays, since the manifests cover it.
+        ignore_failed_removal(journal.release(u64::MAX).await)?;
+        ignore_failed_removal(journal.drop_spares().await)?;
         journal.close().await
     }
 }

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_engine::journal::{Journal, JournalOptions, remove_journal};
 use tidemark_engine::model::coded::{self, Coded, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::scan::request::ShardRef;
@@ -181,7 +181,9 @@ impl<D: Disk> Gaps<D> {
             gaps.save().await?;
         }
         for path in former {
-            disk.remove_dir_all(&path).await?;
+            if let Err(error) = remove_journal(disk, &path).await {
+                tracing::warn!(%error, "failed to remove the gaps of a former core; the next startup tries again");
+            }
         }
         Ok(gaps)
     }

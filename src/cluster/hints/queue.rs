@@ -4,8 +4,8 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use tidemark_engine::disk::Disk;
-use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
+use tidemark_engine::disk::{Disk, remove_own_files};
+use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay, remove_journal};
 use tidemark_engine::model::batch::outline;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::wait::{Gate, Signal};
@@ -235,7 +235,11 @@ impl<D: Disk> Queue<D> {
 
     async fn release(&self) -> Result<()> {
         let next = self.next.get();
-        self.journal.release(next).await?;
+        match self.journal.release(next).await {
+            // The next release tries again. Until then a restart sends these hints again, which is harmless.
+            Err(error) if error.is_failed_removal() => tracing::warn!(%error, "failed to remove sent hints"),
+            released => released?,
+        }
         let mut segments = self.segments.borrow_mut();
         while segments.get(1).is_some_and(|second| second.first <= next) {
             segments.pop_front();
@@ -313,11 +317,8 @@ impl<D: Disk> Queue<D> {
     /// Ends it for good.
     pub async fn remove(&self) -> Result<()> {
         self.close().await?;
-        self.disk.remove_dir_all(&self.folder).await?;
-        let of_node = format!("{FOLDER}/{}", self.node);
-        if self.disk.list(&of_node).await?.is_empty() {
-            self.disk.remove_dir_all(&of_node).await?;
-        }
+        remove_journal(&self.disk, &self.folder).await?;
+        remove_own_files(&self.disk, &format!("{FOLDER}/{}", self.node), |_| false).await?;
         Ok(())
     }
 }

@@ -67,6 +67,7 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
             continue;
         }
         queues.0.sending.set(queues.0.sending.get() + 1);
+        let dropped = queue.counts.dropped.get();
         let sent = queues.send(&queue).await;
         queues.0.sending.set(queues.0.sending.get() - 1);
         match sent {
@@ -83,6 +84,8 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
                 runtime.timeout(wait, is_gone).await;
                 wait = (2 * wait).min(limits.retry_max);
             }
+            // The segment was dropped for the size limit while it was being read.
+            Err(_) if queue.counts.dropped.get() > dropped => {}
             Err(error) => {
                 if !queue.is_closed() {
                     tracing::warn!(node = %queue.node, %error, "hints cannot be read");

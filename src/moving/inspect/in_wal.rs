@@ -6,8 +6,8 @@ use std::path::Path;
 use std::rc::Rc;
 
 use futures_lite::future::block_on;
-use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::plain::PlainDisk;
+use tidemark_engine::disk::remove_own_files;
 use tidemark_engine::journal::Damage;
 use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::{MARK_ALONE, Placement, Store, StoreOptions};
@@ -61,7 +61,8 @@ pub fn bring_into_files(place: &mut Place, changes: &Path) -> Result<()> {
             // Nobody knows what its files were: the logs still have the newest rows.
             let folder = shard.folder();
             place.damages.push(format!("{}/{folder}/manifest: it cannot be read", place.root.display()));
-            block_on(place.disk.remove_dir_all(&folder)).map_err(|error| error.to_string())?;
+            // This only hides the files in the overlay.
+            block_on(remove_own_files(&place.disk, &folder, |_| true)).map_err(|error| error.to_string())?;
         }
     }
     // Other nodes may have sent rows in another order than that of their versions.
@@ -84,6 +85,7 @@ pub fn bring_into_files(place: &mut Place, changes: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use tidemark_engine::compact::whole::whole_file;
+    use tidemark_engine::disk::Disk;
     use tidemark_engine::model::batch::put_value;
     use tidemark_engine::model::{
         BatchBuilder, ColumnData, FieldType, ShardGroupId, ShardId, Value, series_key,

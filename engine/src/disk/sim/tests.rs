@@ -119,7 +119,11 @@ fn a_rename_is_atomic_and_removed_folders_take_their_files_along() {
     });
     let disk = disk.crash();
     block_on(async {
-        disk.remove_dir_all("d").await.unwrap();
+        assert!(disk.remove_dir("d").await.is_err(), "it is not empty");
+        for (path, _) in disk.files() {
+            disk.remove_file(&path).await.unwrap();
+        }
+        disk.remove_dir("d").await.unwrap();
         disk.sync_dir("").await.unwrap();
         assert!(disk.list("d").await.unwrap().is_empty());
         assert!(disk.crash().files().is_empty());

@@ -1,0 +1,49 @@
+//! Removes a directory of the engine without touching anything else that is in it.
+
+use super::Disk;
+use crate::error::{Error, Result};
+
+/// What became of a directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removed {
+    Entirely,
+    /// The directory stays, because it holds entries that the engine did not create.
+    ExceptForeignFiles,
+}
+
+/// Removes the files of `directory` whose names pass `is_own`, and then the directory if nothing else is in it.
+///
+/// After an error the call can be repeated. It fails with `ENOTEMPTY` while the file system keeps a removed file.
+pub async fn remove_own_files<D: Disk>(
+    disk: &D,
+    directory: &str,
+    is_own: fn(&str) -> bool,
+) -> Result<Removed> {
+    let mut has_foreign = false;
+    for entry in disk.list(directory).await? {
+        if !entry.is_dir && is_own(&entry.name) {
+            disk.remove_file(&format!("{directory}/{}", entry.name)).await?;
+        } else {
+            has_foreign |= !is_removed_but_open(&entry.name);
+        }
+    }
+    if has_foreign {
+        return Ok(Removed::ExceptForeignFiles);
+    }
+    match disk.remove_dir(directory).await {
+        Ok(()) => Ok(Removed::Entirely),
+        // A link that an operator put in its place.
+        Err(Error::Io { errno: libc::ENOTDIR, .. }) => Ok(Removed::ExceptForeignFiles),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns whether NFS or FUSE gives this name to a removed file until its last descriptor is closed.
+fn is_removed_but_open(name: &str) -> bool {
+    name.starts_with(".nfs") || name.starts_with(".fuse_hidden")
+}
+
+/// Turns a failed removal into success. For callers that leave the file to a later attempt or to the next startup.
+pub fn ignore_failed_removal(result: Result<()>) -> Result<()> {
+    result.or_else(|error| if error.is_failed_removal() { Ok(()) } else { Err(error) })
+}

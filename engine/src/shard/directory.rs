@@ -1,0 +1,82 @@
+//! The files in a shard's directory: which of them the engine created, and when they may be removed.
+//!
+//!     manifest, manifest.new         see compact/manifest.rs
+//!     000000007.tsm                  a finished file
+//!     000000007.tsm.tmp              a file being written
+//!     000000000.tsm.<16 hex digits>  a file being received
+//!     000000007.tsm.orphan-<n>       a finished file that was found without any manifest
+//!
+//! Everything else is foreign and is never removed.
+
+use crate::compact::file::{SUFFIX, file_name};
+use crate::compact::manifest::Manifest;
+use crate::disk::{DirEntry, Disk, Removed, ignore_failed_removal, remove_own_files};
+use crate::error::Result;
+use crate::tsm::TEMPORARY_SUFFIX;
+
+const MANIFEST: &str = "manifest";
+const ORPHAN: &str = ".orphan-";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Manifest,
+    Finished(u64),
+    Unfinished,
+    Orphan,
+}
+
+/// Returns the kind of file that the engine gives this name, if any.
+fn kind_of(name: &str) -> Option<Kind> {
+    if matches!(name, MANIFEST | "manifest.new") {
+        return Some(Kind::Manifest);
+    }
+    let id = name.split_once(SUFFIX)?.0.parse().ok()?;
+    let rest = name.strip_prefix(&file_name(id))?;
+    let is_incoming =
+        |hex: &str| id == 0 && hex.len() == 16 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
+    match rest {
+        "" => Some(Kind::Finished(id)),
+        TEMPORARY_SUFFIX => Some(Kind::Unfinished),
+        _ if rest.strip_prefix('.').is_some_and(is_incoming) => Some(Kind::Unfinished),
+        _ => rest.strip_prefix(ORPHAN)?.parse::<u64>().ok().map(|_| Kind::Orphan),
+    }
+}
+
+/// Removes the files that `manifest` does not name, and returns the paths of those that were set aside instead.
+///
+/// Without a manifest on disk nothing shows that a finished file is obsolete. The server may have stopped during the shard's
+/// first snapshot, but the manifest may also be lost. Such a file is renamed, so that no new file replaces it.
+pub(super) async fn remove_leftovers<D: Disk>(
+    disk: &D,
+    folder: &str,
+    entries: &[DirEntry],
+    manifest: &Manifest,
+) -> Result<Vec<String>> {
+    let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+    let mut orphans = Vec::new();
+    for entry in entries.iter().filter(|entry| !entry.is_dir) {
+        let path = format!("{folder}/{}", entry.name);
+        match kind_of(&entry.name) {
+            None | Some(Kind::Manifest | Kind::Orphan) => {}
+            Some(Kind::Finished(id)) if manifest.files.iter().any(|file| file.id == id) => {}
+            Some(Kind::Finished(_)) if !exists(MANIFEST) => {
+                let taken =
+                    (1..).take_while(|number| exists(&format!("{}{ORPHAN}{number}", entry.name))).count();
+                let orphan = format!("{path}{ORPHAN}{}", taken + 1);
+                disk.rename(&path, &orphan).await?;
+                orphans.push(orphan);
+            }
+            Some(Kind::Finished(_) | Kind::Unfinished) => {
+                ignore_failed_removal(disk.remove_file(&path).await)?
+            }
+        }
+    }
+    Ok(orphans)
+}
+
+/// Removes the directory of a dropped shard whose files are closed. After an error the call can be repeated.
+pub(crate) async fn remove_directory<D: Disk>(disk: &D, folder: &str) -> Result<Removed> {
+    // Listing syncs the directory, so the manifest is gone for good before any file that it names.
+    disk.remove_file(&format!("{folder}/{MANIFEST}")).await?;
+    remove_own_files(disk, folder, |name| kind_of(name).is_some()).await
+}

@@ -1,0 +1,174 @@
+//! Removes replaced files and dropped shards.
+//!
+//! 1. Nothing is removed while a query or a shard copy uses it, and a file is closed first. NFS and FUSE keep an open file under
+//!    a hidden name, and its directory cannot be removed until it is closed.
+//! 2. A failed removal loses nothing, so the store goes on taking writes. The removal is retried every [`RETRY_NS`].
+//! 3. Whatever is left at shutdown is removed by the next startup (sweep.rs, shard/directory.rs).
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use super::Store;
+use crate::disk::{Disk, Removed};
+use crate::error::{Error, Result};
+use crate::scan::request::ShardRef;
+use crate::shard::{Shard, remove_directory};
+
+const RETRY_NS: u64 = 10 * 1_000_000_000;
+/// A removal that keeps failing is reported again after this time.
+const REPORT_NS: u64 = 3600 * 1_000_000_000;
+/// Notices kept until they are taken; further ones are dropped.
+const NOTICES_MAX: usize = 100;
+
+/// Something that stays on disk, and that an operator should know about.
+#[derive(Debug, Clone, PartialEq)]
+pub enum RemovalNotice {
+    /// A removal failed and will be retried.
+    Failed(Error),
+    /// The directory of a dropped shard holds files that the engine did not create.
+    ForeignFiles { directory: String },
+    /// A file was renamed to this path because its shard has no manifest.
+    Orphan { path: String },
+}
+
+/// The state of the removals of one store.
+pub(super) struct Removals<D: Disk> {
+    /// Dropped shards whose directories still exist.
+    shards: RefCell<Vec<Rc<Shard<D>>>>,
+    /// When to try again after a failure.
+    retry_ns: Cell<Option<u64>>,
+    /// When the next failure may be reported.
+    report_ns: Cell<u64>,
+    notices: RefCell<Vec<RemovalNotice>>,
+}
+
+impl<D: Disk> Default for Removals<D> {
+    fn default() -> Self {
+        let (shards, retry_ns, report_ns, notices) = Default::default();
+        Self { shards, retry_ns, report_ns, notices }
+    }
+}
+
+impl<D: Disk> Store<D> {
+    /// Drops a shard with all its data. Its files are removed now, or later if they are in use or the removal fails.
+    ///
+    /// What the WAL still holds of it is skipped at replay: `placement` says `Gone`. A shard that has moved to another node may
+    /// come back once its files are gone, and starts empty.
+    pub async fn drop_shard(&self, shard: ShardRef) -> Result<()> {
+        let inner = &*self.0;
+        let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
+        inner.dropped.borrow_mut().insert(shard.shard);
+        dropped.is_dropped.set(true);
+        self.note_schema_change();
+        let _inside = inner.structure.enter().await;
+        self.uncharge(&dropped);
+        self.forget_in_wal(shard.shard);
+        self.release_outgoing(shard.shard);
+        inner.stats.borrow_mut().shards_dropped += 1;
+        inner.room.raise();
+        inner.removals.shards.borrow_mut().push(dropped);
+        inner.background.raise();
+        self.watch(self.abandon_merge_of(shard.shard).await)?;
+        self.watch(self.remove_unused(inner.now_ns.get()).await)
+    }
+
+    /// Returns the notices since the last call.
+    pub fn take_removal_notices(&self) -> Vec<RemovalNotice> {
+        self.0.removals.notices.take()
+    }
+
+    pub(super) fn note_removal(&self, notice: RemovalNotice) {
+        let mut notices = self.0.removals.notices.borrow_mut();
+        if notices.len() < NOTICES_MAX {
+            notices.push(notice);
+        }
+    }
+
+    /// Schedules another attempt after a removal has failed. Returns the error only if it means that the disk has failed.
+    pub(super) fn retry_removal(&self, error: Error) -> Result<()> {
+        if error.is_failed_write() {
+            return Err(error);
+        }
+        let (removals, now_ns) = (&self.0.removals, self.0.now_ns.get());
+        if removals.retry_ns.get().is_none() {
+            removals.retry_ns.set(Some(now_ns.saturating_add(RETRY_NS)));
+            self.0.background.raise();
+        }
+        if now_ns >= removals.report_ns.get() {
+            removals.report_ns.set(now_ns.saturating_add(REPORT_NS));
+            self.note_removal(RemovalNotice::Failed(error));
+        }
+        Ok(())
+    }
+
+    /// Returns when [`Store::remove_unused`] should run next, if a removal has failed or a dropped shard is still in use.
+    pub(super) fn removal_due(&self, now_ns: u64) -> Option<u64> {
+        let removals = &self.0.removals;
+        let is_waiting = !removals.shards.borrow().is_empty();
+        removals.retry_ns.get().or(is_waiting.then_some(now_ns.saturating_add(RETRY_NS)))
+    }
+
+    /// Removes the replaced files and dropped shards that nothing uses any more. Call it inside `structure`.
+    pub(super) async fn remove_unused(&self, now_ns: u64) -> Result<()> {
+        let inner = &*self.0;
+        match inner.removals.retry_ns.get() {
+            Some(retry_ns) if now_ns < retry_ns => return Ok(()),
+            Some(_) => {
+                inner.removals.retry_ns.set(None);
+                if let Some(wal) = inner.wal.get() {
+                    wal.request_upkeep();
+                }
+            }
+            None => {}
+        }
+        self.remove_replaced_files().await?;
+        self.remove_dropped_shards().await
+    }
+
+    async fn remove_replaced_files(&self) -> Result<()> {
+        let inner = &*self.0;
+        let unused: Vec<_> = inner.replaced.borrow_mut().extract_if(.., |file| !file.is_shared()).collect();
+        for file in unused {
+            file.close().await;
+            if let Err(error) = inner.disk.remove_file(file.path()).await {
+                inner.replaced.borrow_mut().push(file);
+                self.retry_removal(error)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_dropped_shards(&self) -> Result<()> {
+        let inner = &*self.0;
+        let unused: Vec<_> =
+            inner.removals.shards.borrow_mut().extract_if(.., |shard| !self.is_in_use(shard)).collect();
+        for shard in unused {
+            for file in shard.known_files().iter().flat_map(|set| set.files.iter()) {
+                file.close().await;
+            }
+            match remove_directory(&inner.disk, &shard.folder).await {
+                Ok(removed) => {
+                    if removed == Removed::ExceptForeignFiles {
+                        self.note_removal(RemovalNotice::ForeignFiles { directory: shard.folder.clone() });
+                    }
+                    inner.removed.borrow_mut().insert(shard.id);
+                    self.let_back();
+                }
+                Err(error) => {
+                    inner.removals.shards.borrow_mut().push(shard);
+                    self.retry_removal(error)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether anything may still read, create or remove a file of a dropped shard.
+    fn is_in_use(&self, shard: &Rc<Shard<D>>) -> bool {
+        let is_of_shard =
+            |path: &str| path.rsplit_once('/').is_some_and(|(folder, _)| folder == shard.folder);
+        Rc::strong_count(shard) > 1
+            || shard.has_shared_files()
+            || self.0.replaced.borrow().iter().any(|file| is_of_shard(file.path()))
+    }
+}

@@ -1,0 +1,184 @@
+//! The store removes only its own files, closes them first, and keeps working when a removal fails.
+
+use futures_lite::future::block_on;
+use tidemark_engine::disk::Disk;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::{ShardGroupId, ShardId};
+use tidemark_engine::store::{LiveShards, Store};
+
+use crate::support::{Point, SECOND, live_until, open, options, read_all, read_views, run, shards, write};
+
+/// The directory of `shards()[0]`, which holds the points of these tests.
+const SHARD: &str = "data/1/10";
+const MINUTE: u64 = 60 * SECOND;
+
+fn open_store(disk: &SimDisk) -> Store<SimDisk> {
+    block_on(open(disk, options(0, &[0]))).expect("opens")
+}
+
+/// Writes a point at the start of a minute, reads everything, and runs the background work of that minute.
+async fn write_in_minute(store: &Store<SimDisk>, minute: u64) {
+    let point = Point { measurement: 0, tag: 0, time: minute as i64, fields: vec![(0, 1)] };
+    write(store, &[point], minute, minute * MINUTE).await.expect("written");
+    live_until(store, minute * MINUTE, (minute + 1) * MINUTE).await;
+    read_all(store).await.expect("reads");
+}
+
+fn files_in(disk: &SimDisk, directory: &str) -> Vec<String> {
+    let prefix = format!("{directory}/");
+    disk.files().iter().filter_map(|(path, _)| Some(path.strip_prefix(&prefix)?.to_owned())).collect()
+}
+
+async fn has_shard_directory(disk: &SimDisk) -> bool {
+    disk.list("data/1").await.expect("lists").iter().any(|entry| entry.name == "10")
+}
+
+#[test]
+fn files_are_closed_before_they_are_removed() {
+    let disk = SimDisk::new(1);
+    let store = open_store(&disk);
+    run(&store, async {
+        for minute in 1..4 {
+            write_in_minute(&store, minute).await;
+        }
+        assert!(store.stats().compactions > 0);
+        store.drop_shard(shards()[0]).await.expect("dropped");
+        assert!(!has_shard_directory(&disk).await);
+    });
+    assert_eq!(disk.removed_while_open(), [""; 0]);
+}
+
+#[test]
+fn a_dropped_shard_is_removed_after_its_last_query() {
+    let disk = SimDisk::new(1);
+    let store = open_store(&disk);
+    run(&store, async {
+        write_in_minute(&store, 1).await;
+        let views = store.views(&shards()).await.expect("reads");
+        store.drop_shard(shards()[0]).await.expect("dropped");
+        live_until(&store, 2 * MINUTE, 3 * MINUTE).await;
+        assert_eq!(read_views(&views).await.expect("reads").len(), 1);
+        drop(views);
+        live_until(&store, 3 * MINUTE, 4 * MINUTE).await;
+        assert!(!has_shard_directory(&disk).await);
+    });
+    assert_eq!(disk.removed_while_open(), [""; 0]);
+}
+
+#[test]
+fn a_directory_is_removed_when_the_file_system_lets_go_of_it() {
+    let disk = SimDisk::new(1);
+    let store = open_store(&disk);
+    run(&store, async {
+        write_in_minute(&store, 1).await;
+        let hidden = format!("{SHARD}/.nfs000000000001");
+        disk.put_file(&hidden, vec![1]);
+        store.drop_shard(shards()[0]).await.expect("dropped");
+        assert_eq!(files_in(&disk, SHARD), [".nfs000000000001"]);
+        disk.remove_file(&hidden).await.expect("removed");
+        live_until(&store, 2 * MINUTE, 3 * MINUTE).await;
+        assert!(!has_shard_directory(&disk).await);
+    });
+}
+
+#[test]
+fn failed_removals_are_retried_and_writes_go_on() {
+    let disk = SimDisk::new(1);
+    let store = open_store(&disk);
+    run(&store, async {
+        disk.fail_removals(true);
+        for minute in 1..4 {
+            write_in_minute(&store, minute).await;
+        }
+        assert!(files_in(&disk, SHARD).len() > 2 && files_in(&disk, "wal/0").len() > 1);
+        disk.fail_removals(false);
+        live_until(&store, 4 * MINUTE, 5 * MINUTE).await;
+        assert_eq!((files_in(&disk, SHARD).len(), files_in(&disk, "wal/0").len()), (2, 1));
+
+        disk.fail_removals(true);
+        store.drop_shard(shards()[0]).await.expect("dropped");
+        assert_eq!(store.check_writable().await, Ok(()));
+        disk.fail_removals(false);
+        live_until(&store, 5 * MINUTE, 6 * MINUTE).await;
+        assert!(!has_shard_directory(&disk).await);
+    });
+}
+
+#[test]
+fn leftovers_that_cannot_be_removed_do_not_prevent_startup() {
+    let disk = SimDisk::new(1);
+    let store = open_store(&disk);
+    run(&store, write_in_minute(&store, 1));
+    let disk = disk.crash();
+    for path in ["data/1/10/000000077.tsm.tmp", "data/1/12/manifest", "wal/0/new.tmp"] {
+        disk.put_file(path, vec![1]);
+    }
+    disk.fail_removals(true);
+    let store = open_store(&disk);
+    run(&store, async {
+        store.sweep(&live()).await.expect("sweeps");
+        write_in_minute(&store, 2).await;
+    });
+}
+
+/// Returns metadata in which only the shard of these tests is left.
+fn live() -> LiveShards {
+    let groups = [(ShardGroupId(1), vec![ShardId(10)])].into_iter().collect();
+    LiveShards { groups, last_group: ShardGroupId(5), last_shard: ShardId(50) }
+}
+
+#[test]
+fn foreign_files_survive_startup_compaction_and_drops() {
+    let foreign = [
+        "data/1/10/000000001.tsm.bak",
+        "data/1/10/000000009.tsm/notes",
+        "data/1/10/1.tsm",
+        "data/1/10/copy/manifest",
+        "data/1/10/manifest.old",
+        "data/1/12/notes.txt",
+        "data/1/fields/notes.tmp",
+        "data/3/30/lost+found/#12",
+        "data/3/fields/notes.txt",
+        "data/3/notes.txt",
+        "data/lost+found/#13",
+        "wal/0/0000000000000009-0000000000000009.seg/notes",
+        "wal/0/copy.tmp/notes",
+        "wal/0/notes.tmp",
+    ];
+    let disk = SimDisk::new(1);
+    let own = [
+        "data/1/12/manifest",
+        "data/3/30/000000001.tsm",
+        "data/3/fields/0000000000000001-0000000000000001.seg",
+    ];
+    foreign.iter().chain(&own).for_each(|path| disk.put_file(path, vec![1]));
+    let store = open_store(&disk);
+    run(&store, async {
+        store.sweep(&live()).await.expect("sweeps");
+        for minute in 1..4 {
+            write_in_minute(&store, minute).await;
+        }
+        store.drop_shard(shards()[0]).await.expect("dropped");
+    });
+    let mut left: Vec<String> = disk.files().into_iter().map(|(path, _)| path).collect();
+    left.retain(|path| {
+        !(path.ends_with(".seg") && (path.starts_with("wal/") || path.starts_with("data/1/")))
+    });
+    assert_eq!(left, foreign);
+}
+
+#[test]
+fn the_files_of_a_shard_without_a_manifest_are_kept() {
+    let mut disk = SimDisk::new(1);
+    let mut kept = Vec::new();
+    for minute in 1..4 {
+        let store = open_store(&disk);
+        run(&store, write_in_minute(&store, minute));
+        let files = disk.files();
+        assert!(kept.iter().all(|bytes| files.iter().any(|file| file.1 == *bytes)), "minute {minute}");
+        kept.extend(files.into_iter().filter(|(path, _)| path.ends_with(".tsm")).map(|(_, bytes)| bytes));
+        block_on(disk.remove_file(&format!("{SHARD}/manifest"))).expect("removed");
+        disk = disk.kill();
+    }
+    assert_eq!(kept.len(), 3);
+}
