@@ -320,7 +320,8 @@ async fn run_statements(
     cancellation: Cancellation,
 ) {
     let mut is_failed = false;
-    let changes_end = statements.iter().rposition(|one| is_change(one.statement())).map_or(0, |last| last + 1);
+    let changes_end =
+        statements.iter().rposition(|one| is_change(one.statement())).map_or(0, |last| last + 1);
     for (id, statement) in statements.iter().enumerate() {
         if id == changes_end {
             cancellation.allow();

@@ -44,13 +44,13 @@ fn query(statements: &str) -> String {
 /// the socket of a half-closed connection.
 fn send(node: &Node, address: &str, text: &str, end: End) -> Option<TcpStream> {
     node.signal(libc::SIGSTOP);
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(TRUE_WITHIN)).unwrap();
-    stream.write_all(text.as_bytes()).unwrap();
+    let mut stream = TcpStream::connect(address).expect("the connection works");
+    stream.set_read_timeout(Some(TRUE_WITHIN)).expect("the connection works");
+    stream.write_all(text.as_bytes()).expect("the connection works");
     match end {
-        End::HalfClose => stream.shutdown(Shutdown::Write).unwrap(),
+        End::HalfClose => stream.shutdown(Shutdown::Write).expect("the connection works"),
         End::Close => {}
-        End::Reset => SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap(),
+        End::Reset => SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("the connection works"),
     }
     let kept = matches!(end, End::HalfClose).then_some(stream);
     node.signal(libc::SIGCONT);
@@ -59,7 +59,7 @@ fn send(node: &Node, address: &str, text: &str, end: End) -> Option<TcpStream> {
 
 fn response(mut stream: impl Read) -> String {
     let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
+    stream.read_to_string(&mut text).expect("the connection works");
     text
 }
 
@@ -69,7 +69,8 @@ fn wait_for_points(client: &Client, measurement: &str, count: usize) {
 
 /// Returns the id of the running [`ENDLESS`] query.
 fn endless_query(client: &Client) -> Option<u64> {
-    let json: serde_json::Value = serde_json::from_str(&client.query("", "SHOW QUERIES")).unwrap();
+    let json: serde_json::Value =
+        serde_json::from_str(&client.query("", "SHOW QUERIES")).expect("the connection works");
     let rows = json["results"][0]["series"][0]["values"].as_array()?;
     rows.iter().find(|row| row[1].as_str().is_some_and(|text| text.contains("holt")))?[0].as_u64()
 }
