@@ -34,7 +34,7 @@ use std::rc::Rc;
 use hashbrown::HashSet;
 
 use crate::compact::file::ShardFile;
-use crate::disk::{Disk, ignore_failed_removal};
+use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes, Verdict};
 use crate::index::registrar::{Damages, Registrar};
@@ -608,7 +608,7 @@ impl<D: Disk> Store<D> {
         let _inside = inner.structure.enter().await;
         let running = inner.running.borrow_mut().take();
         if let Some(running) = running {
-            ignore_failed_removal(running.merge.abandon().await)?;
+            running.merge.abandon().await?;
         }
         if snapshot && self.refusal().is_none() {
             let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();

@@ -3,10 +3,13 @@
 use futures_lite::future::block_on;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{ShardGroupId, ShardId};
-use tidemark_engine::store::{LiveShards, Store};
+use tidemark_engine::model::batch::put_value;
+use tidemark_engine::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, Value};
+use tidemark_engine::store::{LiveShards, ShardWrite, Store};
 
-use crate::support::{Point, SECOND, live_until, open, options, read_all, read_views, run, shards, write};
+use crate::support::{
+    Point, SECOND, live_until, open, options, read_all, read_views, run, settle, shards, write,
+};
 
 /// The directory of `shards()[0]`, which holds the points of these tests.
 const SHARD: &str = "data/1/10";
@@ -101,6 +104,33 @@ fn failed_removals_are_retried_and_writes_go_on() {
         disk.fail_removals(false);
         live_until(&store, 5 * MINUTE, 6 * MINUTE).await;
         assert!(!has_shard_directory(&disk).await);
+    });
+}
+
+/// Returns a write that does not compress, and fills the write buffer of a file before its last row.
+fn large_write() -> ShardWrite {
+    let (key, mut builder, mut random) = (SeriesKey::build(b"m", &[]), BatchBuilder::new(), 1_u64);
+    let series = builder.add_series(key.hash(), &key.0);
+    let shape = builder.add_shape(b"m", [(FieldType::Unsigned, &b"v"[..])].into_iter());
+    for time in 0..200_000 {
+        random = (random ^ random >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut values = Vec::new();
+        put_value(&mut values, &Value::Unsigned(random));
+        builder.add_row(series, shape, time, &values);
+    }
+    ShardWrite { shard: shards()[0].shard, group: shards()[0].group, batch: builder.finish(1, 1) }
+}
+
+#[test]
+fn a_failed_removal_does_not_hide_the_failed_write_before_it() {
+    let disk = SimDisk::new(1);
+    let store = open_store(&disk);
+    run(&store, async {
+        store.write(vec![large_write()], SECOND).await.expect("written");
+        disk.fail_write(0);
+        disk.fail_removals(true);
+        let error = settle(&store, MINUTE).await.expect_err("the snapshot fails");
+        assert!(error.is_failed_write() && store.refusal().is_some(), "{error}");
     });
 }
 

@@ -14,7 +14,7 @@ use super::replay::FOLDERS_AT_ONCE;
 use super::{DeleteRequest, Store};
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
-use crate::disk::{Disk, ignore_failed_removal};
+use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::SORT_RUN_MAX;
 use crate::model::ShardId;
@@ -210,7 +210,7 @@ impl<D: Disk> Store<D> {
             }
         };
         match running {
-            Some(running) => ignore_failed_removal(running.merge.abandon().await),
+            Some(running) => running.merge.abandon().await,
             None => Ok(()),
         }
     }

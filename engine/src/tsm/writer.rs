@@ -17,7 +17,7 @@ use super::tags::TagBuilder;
 use super::{FieldId, TEMPORARY_SUFFIX};
 use crate::checksum;
 use crate::codec::Temperature;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::limits::rows_max;
 use crate::model::{Column, ColumnData, FieldType, Version, series_key};
@@ -454,10 +454,11 @@ impl<D: Disk> TsmWriter<D> {
         Ok(Some(self.meta))
     }
 
-    /// Gives up and removes what was written.
+    /// Gives up and removes what was written. A file that cannot be removed is left to the next startup, so that
+    /// the caller can report the error that made it give up.
     pub async fn abandon(self) -> Result<()> {
         self.file.close().await?;
-        self.disk.remove_file(&temporary_path(&self.path)).await
+        ignore_failed_removal(self.disk.remove_file(&temporary_path(&self.path)).await)
     }
 
     /// Bytes of the file so far.
