@@ -151,6 +151,18 @@ fn leftovers_that_cannot_be_removed_do_not_prevent_startup() {
     });
 }
 
+#[test]
+fn a_leftover_that_cannot_be_removed_does_not_block_the_file_of_its_name() {
+    let disk = SimDisk::new(1);
+    disk.put_file(&format!("{SHARD}/000000001.tsm.tmp"), vec![1; 1 << 16]);
+    disk.fail_removals(true);
+    let store = open_store(&disk);
+    run(&store, write_in_minute(&store, 1));
+    assert!(files_in(&disk, SHARD).contains(&"000000001.tsm".to_owned()));
+    let store = open_store(&disk.crash());
+    assert_eq!(run(&store, read_all(&store)).expect("reads").len(), 1);
+}
+
 /// Returns metadata in which only the shard of these tests is left.
 fn live() -> LiveShards {
     let groups = [(ShardGroupId(1), vec![ShardId(10)])].into_iter().collect();

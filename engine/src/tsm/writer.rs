@@ -101,8 +101,13 @@ impl<D: Disk> TsmWriter<D> {
     pub async fn create(disk: &D, path: &str, temperature: Temperature) -> Result<Self> {
         let temporary = temporary_path(path);
         // A leftover of the same name could be longer than what is written now.
-        disk.remove_file(&temporary).await?;
+        let removed = disk.remove_file(&temporary).await;
+        let is_left = removed.is_err();
+        ignore_failed_removal(removed)?;
         let file = disk.open(&temporary, OpenMode::Write).await?;
+        if is_left {
+            file.truncate(0).await?;
+        }
         let mut buffer = AlignedBuffer::new();
         buffer.extend_from_slice(MAGIC);
         let mut writer = Self {
