@@ -77,11 +77,13 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
 
 /// Returns whether `wal` is a copy of the WAL of the data directory that contains `link`.
 fn is_copy(link: &Path, wal: &Path) -> bool {
-    let stamp = fs::read(link.with_file_name(DATA_STAMP)).ok().filter(|stamp| !stamp.is_empty());
-    if stamp.is_some() && stamp == fs::read(wal.join(WAL_STAMP)).ok() {
+    let read = |path| fs::read(path).ok().filter(|stamp| !stamp.is_empty());
+    let stamps = [link.with_file_name(DATA_STAMP), wal.join(WAL_STAMP), link.join(WAL_STAMP)].map(read);
+    // A copy that was taken while the server ran has the right stamp but lacks later writes. So the stamps
+    // decide only if a later run has used the linked WAL, which then cannot be compared.
+    if matches!(stamps, [Some(data), Some(copy), Some(linked)] if data == copy && data != linked) {
         return true;
     }
-    // Earlier releases wrote no stamps.
     let ids = wal_ids(link);
     let is_same = |id: &u64| same_content(&link.join(id.to_string()), &wal.join(id.to_string()));
     ids == wal_ids(wal) && ids.iter().all(|id| is_same(id).unwrap_or(false))

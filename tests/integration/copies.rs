@@ -50,3 +50,15 @@ fn a_server_refuses_an_outdated_wal_and_that_of_its_original() {
     let log = refusal(original.data(), copy.path());
     assert!(log.contains("the WAL of this data is in"), "{log}");
 }
+
+#[test]
+fn a_server_refuses_a_wal_that_was_copied_before_its_last_writes() {
+    let mut original = node_with_point();
+    original.signal(libc::SIGSTOP);
+    let copy = copy_of(&original);
+    original.signal(libc::SIGCONT);
+    assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
+    original.kill();
+    let log = refusal(original.data(), copy.path());
+    assert!(log.contains("the WAL of this data is in"), "{log}");
+}
