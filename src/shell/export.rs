@@ -25,6 +25,13 @@ const CHUNK_ROWS: u64 = 10_000;
 /// Writes to the file that the flags name, or to standard output.
 pub fn run(session: &Session, flags: &Flags) -> Result {
     let told = |error: io::Error| format!("{}: {error}", flags.path);
+    // A wrong password or database name must not destroy the previous export.
+    let mut statements = Vec::new();
+    let places = export_statements(&session.connection, &flags.database, &mut statements)?;
+    let export = |out: &mut dyn Write| {
+        out.write_all(&statements).map_err(told)?;
+        places.iter().try_for_each(|place| export_policy(&session.connection, place, out))
+    };
     let file: Box<dyn Write> = match flags.path.as_str() {
         "" | "-" => Box::new(io::stdout().lock()),
         path => Box::new(OutputKind::Export.create(Path::new(path)).map_err(told)?),
@@ -32,10 +39,10 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     let mut out = BufWriter::new(file);
     if flags.compressed {
         let mut zipped = GzEncoder::new(out, Compression::fast());
-        export(&session.connection, &flags.database, &mut zipped)?;
+        export(&mut zipped)?;
         out = zipped.finish().map_err(told)?;
     } else {
-        export(&session.connection, &flags.database, &mut out)?;
+        export(&mut out)?;
     }
     out.flush().map_err(told)
 }
@@ -46,7 +53,8 @@ struct Place {
     policy: String,
 }
 
-fn export(connection: &Connection, database: &str, out: &mut dyn Write) -> Result {
+/// Writes everything up to the `# DML` heading, and returns the retention policies to export.
+fn export_statements(connection: &Connection, database: &str, out: &mut dyn Write) -> Result<Vec<Place>> {
     let told = |error: io::Error| error.to_string();
     let databases = match database {
         "" => column(&rows(connection, "SHOW DATABASES")?, 0),
@@ -69,10 +77,7 @@ fn export(connection: &Connection, database: &str, out: &mut dyn Write) -> Resul
         }
     }
     writeln!(out, "# DML").map_err(told)?;
-    for place in &places {
-        export_policy(connection, place, out)?;
-    }
-    Ok(())
+    Ok(places)
 }
 
 /// Makes a retention policy of a database that was just made. Durations as SHOW RETENTION POLICIES has them.

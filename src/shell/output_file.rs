@@ -65,7 +65,7 @@ impl OutputKind {
         Ok(match self {
             Self::Export => {
                 let head = head(file)?;
-                head.starts_with("# DDL\nCREATE DATABASE ") || head == "# DDL\n# DML\n"
+                head.is_empty() || head.starts_with("# DDL\nCREATE DATABASE ") || head == "# DDL\n# DML\n"
             }
             Self::Rejects => {
                 let (head, starts) =
@@ -85,8 +85,7 @@ impl OutputKind {
 fn head(mut file: File) -> io::Result<String> {
     let mut head = Vec::new();
     // An interrupted export ends in an error, after some text.
-    let _ = GzDecoder::new(&file).take(HEAD_BYTES).read_to_end(&mut head);
-    if head.is_empty() {
+    if GzDecoder::new(&file).take(HEAD_BYTES).read_to_end(&mut head).is_err() && head.is_empty() {
         file.rewind()?;
         file.take(HEAD_BYTES).read_to_end(&mut head)?;
     }

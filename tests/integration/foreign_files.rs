@@ -266,3 +266,18 @@ fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
     assert!(import(&node, &path, &[]).err.contains("is not UTF-8"));
     kept.iter().for_each(|path| assert_kept(path));
 }
+
+#[test]
+fn an_export_that_cannot_start_keeps_the_previous_one() {
+    let node = node_with_point();
+    let path = node.data().join("export.gz");
+    // An earlier release left an empty gzip stream when an export failed.
+    let empty = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast()).finish();
+    fs::write(&path, empty.expect("compressed")).expect("written");
+    let export =
+        |database| shell(&node, &["-export", "-compressed", "-database", database, "-path", text(&path)]);
+    assert_eq!(export("d").err, "");
+    let previous = fs::read(&path).expect("written");
+    assert!(export("mistyped").err.contains("database not found"));
+    assert_eq!(fs::read(&path).expect("readable"), previous);
+}
