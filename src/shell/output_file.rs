@@ -13,8 +13,8 @@ use flate2::read::GzDecoder;
 /// Query results can have any format, so an extended attribute identifies them.
 const RESULTS_ATTRIBUTE: &CStr = c"user.tidemark.results";
 
-/// Enough for the three headings of a rejects file with names of the maximum length.
-const HEAD_BYTES: u64 = 1024;
+/// Enough for the first lines of an export or a rejects file with names of the maximum length.
+const HEAD_BYTES: u64 = 4096;
 
 /// What a file is written for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,10 +63,7 @@ impl OutputKind {
     /// Returns whether the file holds output of this kind.
     fn wrote(self, file: File) -> io::Result<bool> {
         Ok(match self {
-            Self::Export => {
-                let head = head(file)?;
-                head.is_empty() || head.starts_with("# DDL\nCREATE DATABASE ") || head == "# DDL\n# DML\n"
-            }
+            Self::Export => is_export(&head(file)?),
             Self::Rejects => {
                 let (head, starts) =
                     (head(file)?, ["# DML", "# CONTEXT-DATABASE:", "# CONTEXT-RETENTION-POLICY:", "# "]);
@@ -78,6 +75,19 @@ impl OutputKind {
                 libc::fgetxattr(file.as_raw_fd(), RESULTS_ATTRIBUTE.as_ptr(), std::ptr::null_mut(), 0) >= 0
             },
         })
+    }
+}
+
+/// Returns whether a file that begins with `head` is an export. A hand-written import file has the same
+/// headings, but an export lists every retention policy in full before any point.
+fn is_export(head: &str) -> bool {
+    let Some(statements) = head.strip_prefix("# DDL\n") else { return head.is_empty() };
+    let mut lines = statements.lines().skip_while(|line| line.starts_with("CREATE DATABASE "));
+    match lines.next() {
+        None | Some("# DML") => lines.next().is_none(),
+        Some(line) => {
+            [" RETENTION POLICY ", " REPLICATION ", " SHARD DURATION "].iter().all(|part| line.contains(part))
+        }
     }
 }
 

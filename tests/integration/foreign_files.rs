@@ -281,3 +281,15 @@ fn an_export_that_cannot_start_keeps_the_previous_one() {
     assert!(export("mistyped").err.contains("database not found"));
     assert_eq!(fs::read(&path).expect("readable"), previous);
 }
+
+#[test]
+fn an_export_does_not_replace_a_hand_written_import_file() {
+    let node = node_with_point();
+    let path = node.data().join("import");
+    for policy in ["", "CREATE RETENTION POLICY p ON e DURATION 1d REPLICATION 1\n"] {
+        let content = format!("# DDL\nCREATE DATABASE e\n{policy}# DML\n# CONTEXT-DATABASE: e\nm v=1 1\n");
+        fs::write(&path, &content).expect("written");
+        assert!(shell(&node, &["-export", "-path", text(&path)]).err.contains("is not earlier output"));
+        assert_eq!(fs::read_to_string(&path).expect("readable"), content);
+    }
+}
