@@ -36,7 +36,9 @@ impl Pidfile {
         }
         let mut content = Vec::new();
         let length = (&file).take(PID_BYTES_MAX).read_to_end(&mut content).map_err(told)?;
-        if length as u64 == PID_BYTES_MAX || !content.trim_ascii().iter().all(u8::is_ascii_digit) {
+        // The file is not synced, so a power failure can leave zeros in place of the digits.
+        let is_pid = content.trim_ascii().iter().all(|&byte| byte.is_ascii_digit() || byte == 0);
+        if length as u64 == PID_BYTES_MAX || !is_pid {
             return Err(foreign());
         }
         file.set_len(0).and_then(|()| file.rewind()).map_err(told)?;
@@ -73,5 +75,13 @@ mod tests {
         let next = Pidfile::write(&path).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), std::process::id().to_string());
         drop(next);
+    }
+
+    #[test]
+    fn a_file_that_a_power_failure_zeroed_is_replaced() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), [0; 5]).unwrap();
+        let _pidfile = Pidfile::write(file.path()).unwrap();
+        assert_eq!(fs::read_to_string(file.path()).unwrap(), std::process::id().to_string());
     }
 }
