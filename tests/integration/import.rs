@@ -61,3 +61,15 @@ fn a_byte_order_mark_does_not_hide_the_heading_of_a_concatenated_file() {
     assert_eq!(run.status, 0, "{}", run.err);
     assert!(node.client().query("e", "SELECT v FROM m").contains("[[3,3]]"));
 }
+
+#[test]
+fn an_import_can_replace_the_default_policy_of_its_own_database() {
+    let node = node_with_point();
+    let run = import_text(
+        &node,
+        "CREATE DATABASE e\nCREATE RETENTION POLICY p ON e DURATION 48h REPLICATION 1\n\
+         DROP RETENTION POLICY autogen ON e\nALTER RETENTION POLICY p ON e DEFAULT\n\
+         # CONTEXT-DATABASE: e\nm v=1\n",
+    );
+    assert_eq!((run.status, run.err.as_str()), (0, ""));
+}

@@ -35,9 +35,19 @@ impl Statements {
             Statement::CreateDatabase(create) => &create.name,
             Statement::CreateRetentionPolicy(create) => &create.database,
             Statement::AlterRetentionPolicy(alter) => &alter.database,
-            Statement::DropDatabase { name: database } | Statement::DropRetentionPolicy { database, .. } => {
-                self.existing_policies.remove(database);
+            Statement::DropDatabase { name } => {
+                self.existing_policies.remove(name);
                 return execute(connection, text);
+            }
+            Statement::DropRetentionPolicy { database, name } => {
+                // Listing the policies again would count those that this import created as existing.
+                let outcome = execute(connection, text)?;
+                if let (Outcome::Done, Some(Ok(existing))) =
+                    (&outcome, self.existing_policies.get_mut(database))
+                {
+                    existing.retain(|policy| policy != name);
+                }
+                return Ok(outcome);
             }
             _ => return execute(connection, text),
         };
