@@ -46,10 +46,7 @@ impl Address {
             _ => (ssl, text),
         };
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        // Later errors quote the address.
-        if authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(':')) {
-            return Err("an address cannot contain a password: use -username and -password".to_owned());
-        }
+        refuse_password(rest)?;
         let has_port = authority.rfind(':').is_some_and(|colon| !authority[colon..].contains(']'))
             && (authority.starts_with('[') || authority.matches(':').count() == 1);
         let (host, port) = match authority.rsplit_once(':').filter(|_| has_port) {
@@ -76,6 +73,16 @@ impl Address {
             prefix => format!("/{prefix}"),
         };
         format!("{scheme}://{host}:{}{prefix}", self.port)
+    }
+}
+
+/// Fails if an address has the form `user:password@host`, because later errors quote the address.
+pub fn refuse_password(address: &str) -> Result<(), String> {
+    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
+    let authority = rest.split_once('/').map_or(rest, |(authority, _)| authority);
+    match authority.rsplit_once('@').is_some_and(|(login, _)| login.contains(':')) {
+        true => Err("an address cannot contain a password: use -username and -password".to_owned()),
+        false => Ok(()),
     }
 }
 

@@ -75,6 +75,7 @@ pub const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "ns"];
 impl Session {
     /// Connects. The error is what standard error says before the shell ends.
     pub fn start(flags: &Flags, is_interactive: bool) -> std::result::Result<Self, String> {
+        super::connection::refuse_password(&flags.host)?;
         let interrupt = Interrupt::default();
         let output = Output::new();
         let address = Address {

@@ -75,3 +75,10 @@ fn commands_do_not_print_secrets() {
     let output = run("", &["backup", "-host", &format!("me:{SECRET}@127.0.0.1"), "backup"]);
     assert!(output.contains("-password") && !output.contains(SECRET), "{output}");
 }
+
+#[test]
+fn the_shell_does_not_print_a_password_in_its_host() {
+    let node = Node::start(ONE_CORE);
+    let run = shell(&node, &["-host", "me:hunter2@127.0.0.1", "-execute", "SHOW DATABASES"]);
+    assert!(run.err.contains("-password") && !run.err.contains("hunter2"), "{}", run.err);
+}
