@@ -219,7 +219,7 @@ impl Service {
         if jobs.is_empty() && !self.is_watching {
             return;
         }
-        self.exchange_late(&data, &jobs).await;
+        self.exchange_late(&data, &jobs, now).await;
         for job in &jobs {
             if job.is_due || self.progress[&job.key].goes_on {
                 self.work(job, now).await;
@@ -277,7 +277,7 @@ impl Service {
     }
 
     /// Step 2.
-    async fn exchange_late(&mut self, data: &Data, jobs: &[Job]) {
+    async fn exchange_late(&mut self, data: &Data, jobs: &[Job], now: i64) {
         let mut watches = Vec::new();
         for job in jobs {
             let Some(last_run) = self.progress[&job.key].last_run else { continue };
@@ -296,7 +296,17 @@ impl Service {
         let mut marks = late::exchange_on_all_cores(&self.cores, &watches).await;
         if let Some(nodes) = self.executor.nodes() {
             let members: Vec<_> = data.nodes.iter().map(|node| node.id).collect();
-            marks.extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
+            let others = self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await;
+            marks.extend(others.late);
+            for mut mark in others.unwatched {
+                let Some(job) = jobs.iter().find(|job| watch_number(&job.key) == mark.number) else {
+                    continue;
+                };
+                let start = first_retained_window(&job.definition, data, now);
+                mark.ranges.retain(|range| range.end > start);
+                mark.ranges.iter_mut().for_each(|range| range.start = range.start.max(start));
+                marks.push(mark);
+            }
         }
         for (key, progress) in &mut self.progress {
             let number = watch_number(key);
@@ -423,6 +433,18 @@ impl Service {
 /// can be understood however late it arrives. A collision only causes needless recomputation.
 fn watch_number((database, name): &Key) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
+}
+
+/// Returns the start of the first window whose source data is all still retained. Computing an earlier window
+/// again would replace its correct result with that of the remaining points.
+fn first_retained_window(definition: &Definition, data: &Data, now: i64) -> i64 {
+    let sources = definition.sources();
+    let policies =
+        sources.iter().filter_map(|source| data.retention_policy(&source.database, &source.retention_policy));
+    match policies.map(|policy| policy.oldest_kept(now)).max() {
+        None | Some(i64::MIN) => i64::MIN,
+        Some(oldest) => definition.widen(TimeRange::new(oldest - 1, oldest)).end,
+    }
 }
 
 /// Whether a query means something else every time it is read.

@@ -184,3 +184,36 @@ fn late_points_are_recomputed_whichever_node_receives_them() {
         });
     }
 }
+
+#[test]
+fn a_returning_node_does_not_cause_expired_windows_to_be_recomputed() {
+    let configuration = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
+    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {});
+    let leader = start("");
+    let mut follower = start(&leader.bind_address);
+    let client = leader.client();
+    client.query("", "CREATE DATABASE db WITH DURATION 1h REPLICATION 2 SHARD DURATION 1h");
+    client.query(
+        "",
+        "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1m) END",
+    );
+    let first = now() / MINUTE + 5;
+    let (expired, retained) = (first + 10, first + 90);
+    // The result of the expired window includes points that are gone.
+    let points = format!("m v=1 {0}\nn sum=99 {0}\nm v=2 {1}", expired * MINUTE, retained * MINUTE);
+    wait_until("both nodes have the points", || client.write("db=db&consistency=all", &points).status == 204);
+    wait_until("the follower has its watches", || {
+        follower.client().write("db=db&consistency=all", &format!("m v=7 {}", (first - 10) * MINUTE));
+        process(&client, "cq", first * MINUTE);
+        windows(&client, "n").contains(&(first - 10, 7.0))
+    });
+
+    follower.stop();
+    process(&client, "cq", (first + 120) * MINUTE);
+    follower.start_again();
+    wait_until("the retained window is computed", || {
+        process(&client, "cq", (first + 120) * MINUTE);
+        windows(&client, "n").contains(&(retained, 2.0))
+    });
+    assert_eq!(windows(&client, "n"), [(first - 10, 7.0), (expired, 99.0), (retained, 2.0)]);
+}

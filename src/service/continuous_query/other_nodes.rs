@@ -2,7 +2,8 @@
 //!
 //! The node that receives a write records its late points. Every round, the leader sends each other node the
 //! new watches and collects what the old ones recorded, before it runs any query. A node that misses rounds
-//! keeps outdated watches, so the windows that were computed meanwhile are computed again when it responds.
+//! keeps outdated watches, so the windows that were computed meanwhile are computed again when it responds,
+//! unless their source data has begun to expire.
 //!
 //! A node of a release without this request rejects it. Its late points are not recomputed.
 
@@ -24,6 +25,15 @@ const ROUND_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How long a request stays open. The node has handed its marks over, so they are lost with the response.
 const CALL_MAX: Duration = Duration::from_secs(60);
+
+/// The time ranges that one round of requests found.
+#[derive(Default)]
+pub struct Marks {
+    /// Ranges that received late points.
+    pub late: Vec<LateMark>,
+    /// Ranges that a node did not watch, so that they may have received late points.
+    pub unwatched: Vec<LateMark>,
+}
 
 /// The leader's state for every other node.
 #[derive(Default)]
@@ -49,24 +59,29 @@ impl OtherNodes {
         runtime: &Runtime,
         members: &[NodeId],
         watches: &[LateWatch],
-    ) -> Vec<LateMark> {
+    ) -> Marks {
         self.by_node.retain(|node, _| members.contains(node));
         for node in members.iter().filter(|node| **node != nodes.this()) {
             self.by_node.entry(*node).or_default();
         }
         let previous = &std::mem::replace(&mut self.previous, watches.to_vec());
         let exchanges = self.by_node.iter_mut().map(|(node, exchange)| async move {
-            let mut marks = exchange.earlier_marks();
+            let mut marks = Marks { late: exchange.earlier_marks(), unwatched: Vec::new() };
             match exchange.call(nodes, runtime, *node, watches).await {
                 Some(received) => {
-                    marks.extend(received);
-                    marks.extend(unwatched(&exchange.outdated.take().unwrap_or_default(), watches));
+                    marks.late.extend(received);
+                    marks.unwatched = unwatched(&exchange.outdated.take().unwrap_or_default(), watches);
                 }
                 None => _ = exchange.outdated.get_or_insert_with(|| previous.clone()),
             }
             marks
         });
-        together(exchanges.collect()).await.into_iter().flatten().collect()
+        let mut all = Marks::default();
+        for marks in together(exchanges.collect()).await {
+            all.late.extend(marks.late);
+            all.unwatched.extend(marks.unwatched);
+        }
+        all
     }
 }
 
