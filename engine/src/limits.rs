@@ -33,6 +33,12 @@ pub const PIECE_BYTES_MAX: usize = 4 << 20;
 /// values into field names.
 pub const FIELDS_PER_MEASUREMENT_MAX: usize = 1 << 20;
 
+/// Fields in one request to a registrar: about half a millisecond of its work.
+pub const FIELD_REQUEST_FIELDS_MAX: usize = 1_024;
+
+/// Bytes of names at which such a request ends. It must fit into the smallest node's pool for requests.
+pub const FIELD_REQUEST_BYTES_MAX: usize = 512 << 10;
+
 /// Units of background work (bytes handled, about a nanosecond or less each) between two yields: keeps a step of
 /// background work well under a millisecond.
 pub const PACE_UNITS: u64 = 200_000;

@@ -36,7 +36,7 @@ use hashbrown::HashSet;
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes, Verdict};
+use crate::index::fields::{FieldDefinition, FieldTypeConflict, FieldTypes, UnknownFields, Verdict};
 use crate::index::registrar::{Damages, Registrar};
 use crate::journal::{Damage, JournalOptions, Progress, ReplayReport};
 use crate::model::{Batch, ShardGroupId, ShardId, TimeRange, Version};
@@ -380,7 +380,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// The fields of a batch this core does not know the types of: what to ask the group's registrar before `write`.
-    pub fn unknown_fields(&self, group: ShardGroupId, batch: &Batch) -> Vec<FieldDefinition> {
+    pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
         self.0.fields.borrow().unknown(group, batch)
     }
 

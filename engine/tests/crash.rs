@@ -157,7 +157,7 @@ fn another_number_of_cores_finds_everything() {
                 let shard = ShardRef { shard: write.shard, group: write.group };
                 let store = &stores[core_of(shard, cores) as usize];
                 let registrar = &stores[(write.group.0 % cores) as usize];
-                let unknown = store.unknown_fields(write.group, &write.batch);
+                let unknown = store.unknown_fields(write.group, &write.batch).flatten().collect();
                 let known = registrar.register_fields(write.group, unknown).await.expect("registers");
                 store.learn_fields(write.group, &known);
                 crate::support::beside(store, store.write(vec![write], SECOND)).await.expect("written");

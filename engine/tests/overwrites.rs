@@ -112,8 +112,8 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
                 })
                 .collect();
             for write in &writes {
-                let known =
-                    store.register_fields(write.group, store.unknown_fields(write.group, &write.batch));
+                let unknown = store.unknown_fields(write.group, &write.batch).flatten().collect();
+                let known = store.register_fields(write.group, unknown);
                 store.learn_fields(write.group, &known.await?);
             }
             store.write(writes, now_ns).await.map(drop)

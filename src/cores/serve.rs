@@ -41,9 +41,6 @@ use crate::runtime::{LocalFuture, Priority, Runtime};
 /// Bytes of a merge between two looks at the other queues.
 const BACKGROUND_STEP_BYTES: u64 = 256 << 10;
 
-/// Fields of a write whose types are asked for at once: about half a millisecond of work.
-const FIELDS_ASKED_AT_ONCE: usize = 1_024;
-
 /// Who asks for what does not exist here may wait so long for the leader's word.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
@@ -346,8 +343,8 @@ impl<D: Disk> Server<D> {
             if unknown.is_empty() || write.batch.is_checked() && self.store.may_be_deleted(write) {
                 continue;
             }
-            for asked in unknown.chunks(FIELDS_ASKED_AT_ONCE) {
-                self.register_fields(write.group, asked).await?;
+            for asked in unknown {
+                self.register_fields(write.group, &asked).await?;
             }
         }
         // A full pool has as long as a write may take to get room by snapshots; then the store itself refuses.

@@ -11,9 +11,6 @@ use tidemark_engine::store::WriteOutcome;
 
 use super::{Routed, WriteError};
 
-/// Fields asked for at once: about half a millisecond of the registrar's work.
-const ASKED_AT_ONCE: usize = 1_024;
-
 /// Who is asked for the types that hold.
 pub trait Registrar {
     async fn decide(
@@ -31,8 +28,8 @@ pub async fn check(
 ) -> Result<WriteOutcome, WriteError> {
     let group: ShardGroupId = routed.write.group;
     let unknown = types.borrow().unknown(group, &routed.write.batch);
-    for asked in unknown.chunks(ASKED_AT_ONCE) {
-        let decided = look_up(types, || registrar.decide(routed, asked.to_vec())).await?;
+    for asked in unknown {
+        let decided = look_up(types, || registrar.decide(routed, asked.clone())).await?;
         types.borrow_mut().learn(group, &decided);
     }
     Ok(types.borrow().admit(group, &mut routed.write.batch).into())

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::support::{Client, Node, free_port};
+use crate::support::{Client, Node, free_port, wait_until};
 
 /// Leaves 16 MiB for request bodies.
 const SMALL: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
@@ -68,4 +68,24 @@ fn a_url_may_have_a_mebibyte() {
     }
     assert_eq!(get("+".repeat(2 << 20)).status, 414);
     assert_eq!(get("&a".repeat(100_000)).body.trim_end(), r#"{"error":"more than 10000 parameters"}"#);
+}
+
+/// Checks that two small nodes both store a body, whichever of them receives it.
+fn check_replicated(body: impl Fn(usize) -> String) {
+    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, SMALL, |_| {});
+    let first = start("");
+    let second = start(&first.bind_address);
+    first.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
+    for (at, node) in [&first, &second].into_iter().enumerate() {
+        let body = body(at);
+        wait_until("the body is stored", || {
+            node.client().write("db=db&consistency=all", &body).status == 204
+        });
+    }
+}
+
+#[test]
+fn many_new_fields_of_a_long_measurement_are_replicated() {
+    let fields: Vec<_> = (0..200).map(|field| format!("f{field}=1")).collect();
+    check_replicated(|at| format!("{}{at} {} 1", "m".repeat(60_000), fields.join(",")));
 }

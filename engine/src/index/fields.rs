@@ -10,7 +10,7 @@ use std::cell::RefCell;
 
 use hashbrown::{HashMap, HashSet};
 
-use crate::limits::FIELDS_PER_MEASUREMENT_MAX;
+use crate::limits::{FIELD_REQUEST_BYTES_MAX, FIELD_REQUEST_FIELDS_MAX, FIELDS_PER_MEASUREMENT_MAX};
 use crate::model::{Batch, FieldType, ShardGroupId};
 
 /// One field of one measurement.
@@ -22,6 +22,35 @@ pub struct FieldDefinition {
 }
 
 crate::coded_struct!(FieldDefinition { measurement, field, field_type });
+
+/// The fields of a batch whose types are unknown, as a series of bounded requests to the registrar.
+///
+/// Every definition holds a copy of its measurement's name, so all of them together can be thousands of times
+/// larger than the batch. Only one request is materialized at a time.
+pub struct UnknownFields<'a>(std::vec::IntoIter<(&'a [u8], &'a [u8], FieldType)>);
+
+impl UnknownFields<'_> {
+    pub fn is_empty(&self) -> bool {
+        self.0.as_slice().is_empty()
+    }
+}
+
+impl Iterator for UnknownFields<'_> {
+    type Item = Vec<FieldDefinition>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (mut request, mut bytes) = (Vec::new(), 0);
+        for (measurement, field, field_type) in self.0.by_ref().take(FIELD_REQUEST_FIELDS_MAX) {
+            bytes += measurement.len() + field.len();
+            let (measurement, field) = (measurement.to_vec(), field.to_vec());
+            request.push(FieldDefinition { measurement, field, field_type });
+            if bytes >= FIELD_REQUEST_BYTES_MAX {
+                break;
+            }
+        }
+        (!request.is_empty()).then_some(request)
+    }
+}
 
 /// A field given with another type than it has; the facts of InfluxDB's error text.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,9 +111,9 @@ impl FieldTypes {
     }
 
     /// The fields of a batch that this copy does not know: what to ask the registrar, in the order of the batch.
-    pub fn unknown(&self, group: ShardGroupId, batch: &Batch) -> Vec<FieldDefinition> {
+    pub fn unknown<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
         let group = self.groups.get(&group);
-        let mut unknown: Vec<FieldDefinition> = Vec::new();
+        let mut unknown = Vec::new();
         let mut asked: HashSet<(&[u8], &[u8])> = HashSet::new();
         for at in 0..batch.shape_count() as u32 {
             let shape = batch.shape(at);
@@ -94,15 +123,11 @@ impl FieldTypes {
                     continue;
                 }
                 if asked.insert((shape.measurement(), name)) {
-                    unknown.push(FieldDefinition {
-                        measurement: shape.measurement().to_vec(),
-                        field: name.to_vec(),
-                        field_type,
-                    });
+                    unknown.push((shape.measurement(), name, field_type));
                 }
             }
         }
-        unknown
+        UnknownFields(unknown.into_iter())
     }
 
     /// Takes over what the registrar answered.
@@ -266,7 +291,7 @@ mod tests {
         let mut registrar = FieldTypes::new();
         let mut copy = FieldTypes::new();
         let batch = batch(&[("v", Value::Float(1.0)), ("w", Value::Boolean(true)), ("v", Value::Integer(1))]);
-        let unknown = copy.unknown(GROUP, &batch);
+        let unknown: Vec<_> = copy.unknown(GROUP, &batch).flatten().collect();
         assert_eq!(unknown.len(), 2, "each field is asked once, by its first type");
         let (answer, new) = registrar.decide(GROUP, &unknown);
         assert_eq!((answer.len(), new.len()), (2, 2));
@@ -300,7 +325,7 @@ mod tests {
         let mut types = FieldTypes::new();
         let (float, text) = (Value::Float(1.0), Value::String(b"x".to_vec()));
         let mixed = batch(&[("v", float.clone()), ("v", text), ("w", float)]);
-        types.learn(GROUP, &types.unknown(GROUP, &mixed));
+        types.learn(GROUP, &types.unknown(GROUP, &mixed).next().unwrap());
         let verdict = types.check(GROUP, &mixed);
         assert_eq!((verdict.first_row, verdict.rows), (1, 1));
         let left = mixed.without(&verdict.refused);
@@ -356,13 +381,13 @@ mod tests {
     fn a_dropped_measurement_may_come_back_with_other_types() {
         let mut types = FieldTypes::new();
         let float = batch(&[("v", Value::Float(1.0))]);
-        types.learn(GROUP, &types.unknown(GROUP, &float));
+        types.learn(GROUP, &types.unknown(GROUP, &float).next().unwrap());
         let integer = batch(&[("v", Value::Integer(1))]);
         assert_eq!(types.check(GROUP, &integer).rows, 1);
         types.forget_measurement(GROUP, b"m");
         assert_eq!(types.bytes(), 0);
         assert_eq!(types.check(GROUP, &integer).rows, 0);
-        types.learn(GROUP, &types.unknown(GROUP, &integer));
+        types.learn(GROUP, &types.unknown(GROUP, &integer).next().unwrap());
         assert_eq!(types.field_type(GROUP, b"m", b"v"), Some(FieldType::Integer));
         types.forget_group(GROUP);
         assert!(!types.knows_group(GROUP) && types.bytes() == 0);

@@ -174,8 +174,7 @@ pub async fn write(
 /// Has the store know all fields.
 pub async fn learned(store: &Store<SimDisk>, writes: &[ShardWrite]) -> Result<()> {
     for write in writes {
-        let unknown = store.unknown_fields(write.group, &write.batch);
-        if !unknown.is_empty() {
+        for unknown in store.unknown_fields(write.group, &write.batch) {
             let known = store.register_fields(write.group, unknown).await?;
             store.learn_fields(write.group, &known);
         }

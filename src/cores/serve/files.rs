@@ -5,11 +5,12 @@ use std::rc::Rc;
 
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::Disk;
+use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
 use tidemark_engine::model::{Version, coded};
 use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::{Error, Result};
 
-use super::{FIELDS_ASKED_AT_ONCE, Server};
+use super::Server;
 
 /// What may be asked about files. Answers are bytes, for whoever knows the question.
 pub enum FileRequest {
@@ -109,7 +110,7 @@ impl<D: Disk> Server<D> {
     /// file out, because its values were acknowledged once: the shard stores both types.
     async fn learn_fields(&self, shard: ShardRef, name: u64) -> Result<()> {
         let (fields, mut conflict) = (self.store.check_incoming(shard, name).await?, None);
-        for asked in fields.chunks(FIELDS_ASKED_AT_ONCE) {
+        for asked in fields.chunks(FIELD_REQUEST_FIELDS_MAX) {
             let held = self.register_fields(shard.group, asked).await?;
             conflict = conflict.or(asked.iter().zip(held).find(|(asked, held)| *asked != held));
         }
