@@ -328,7 +328,7 @@ impl Sink for Router {
             (place.batch, place.position)
         };
         let building = &mut self.batches[batch as usize];
-        let shape = building.shape(point);
+        let shape = building.shape(point, &mut self.bytes);
         building.builder.add_row(position, shape, timestamp, point.values);
         building.lines.push(point.line);
         self.bytes += point.values.len() + 8;
@@ -343,17 +343,19 @@ impl Sink for Router {
 }
 
 impl Building {
+    /// Returns the position of the point's shape in the batch. The names of a new shape are added to `bytes`.
     #[inline]
-    fn shape(&mut self, point: &Point<'_>) -> u32 {
+    fn shape(&mut self, point: &Point<'_>, bytes: &mut usize) -> u32 {
         let id = point.shape.id;
         if self.last_shape.0 == id + 1 {
             return self.last_shape.1;
         }
         let builder = &mut self.builder;
-        let position = *self
-            .shapes
-            .entry(id)
-            .or_insert_with(|| builder.add_shape(&point.shape.measurement, point.shape.field_refs()));
+        let position = *self.shapes.entry(id).or_insert_with(|| {
+            let names: usize = point.shape.field_refs().map(|(_, name)| name.len() + 2).sum();
+            *bytes += point.shape.measurement.len() + names;
+            builder.add_shape(&point.shape.measurement, point.shape.field_refs())
+        });
         self.last_shape = (id + 1, position);
         position
     }

@@ -89,3 +89,11 @@ fn many_new_fields_of_a_long_measurement_are_replicated() {
     let fields: Vec<_> = (0..200).map(|field| format!("f{field}=1")).collect();
     check_replicated(|at| format!("{}{at} {} 1", "m".repeat(60_000), fields.join(",")));
 }
+
+#[test]
+fn a_body_of_mostly_field_names_is_replicated() {
+    // Every line has another pair of fields, so that no two lines share their names in a batch.
+    let name = "f".repeat(10_000);
+    let line = |at: usize| format!("m a{}{name}=1,b{}{name}=1 {at}\n", at / 25, at % 25);
+    check_replicated(|_| (0..500).map(line).collect());
+}
