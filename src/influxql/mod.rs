@@ -28,7 +28,7 @@ pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
 pub use parser::{parse_expr, parse_query, parse_statement};
 pub use redact::{REDACTED, has_secret_clause, redact_passwords, redact_url};
-pub use resolve::ResolvedStatement;
+pub use resolve::{NAME_BYTES_MAX, ResolvedStatement, bounded_name};
 
 /// For fuzzing: any text is parsed or refused, and what is parsed is written as text that parses to the same.
 pub fn fuzz(text: &str) {

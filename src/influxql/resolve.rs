@@ -6,6 +6,14 @@
 
 use super::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
 
+/// The longest name of a database or a retention policy, as in InfluxDB.
+pub const NAME_BYTES_MAX: usize = 255;
+
+/// Cuts a name that is too long to exist, so that copies of it stay small. The result is still too long to exist.
+pub fn bounded_name(name: &str) -> &str {
+    &name[..name.ceil_char_boundary(name.len().min(NAME_BYTES_MAX + 1))]
+}
+
 /// A statement together with the databases that it refers to.
 #[derive(Debug, Clone)]
 pub struct ResolvedStatement {
@@ -18,7 +26,9 @@ pub struct ResolvedStatement {
 impl ResolvedStatement {
     /// Resolves a statement of a request with this database and retention policy. Either may be empty.
     pub fn new(written: Statement, database: &str, retention_policy: &str) -> Self {
-        let database = named_database(&written).unwrap_or(database).to_owned();
+        // Every statement and every source gets a copy of both names, before the request is authorized.
+        let database = bounded_name(named_database(&written).unwrap_or(database)).to_owned();
+        let retention_policy = bounded_name(retention_policy);
         let mut statement = written.clone();
         qualify_statement(&mut statement, &database, retention_policy);
         Self { written, statement, database, retention_policy: retention_policy.to_owned() }
@@ -196,5 +206,20 @@ mod tests {
             assert_eq!((&*resolved.statement().to_string(), resolved.database()), (expected, database));
             assert_eq!(resolved.written(), &written);
         }
+    }
+
+    #[test]
+    fn an_overlong_name_is_not_copied_whole_into_every_source() {
+        let long = "€".repeat(10_000);
+        for text in ["SELECT v FROM a, b".to_owned(), format!("SHOW SERIES ON \"{long}\" FROM a, b")] {
+            let resolved = ResolvedStatement::new(parse_statement(&text).expect("parses"), &long, &long);
+            assert!(resolved.statement().to_string().len() < text.len() + 5 * NAME_BYTES_MAX);
+            for name in [resolved.database(), resolved.retention_policy()] {
+                // A shorter name could be that of another database.
+                assert!((NAME_BYTES_MAX + 1..NAME_BYTES_MAX + 5).contains(&name.len()));
+            }
+        }
+        let longest = "x".repeat(NAME_BYTES_MAX);
+        assert_eq!(bounded_name(&longest), longest);
     }
 }

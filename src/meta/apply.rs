@@ -16,12 +16,12 @@ use super::command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpe
 use super::data::*;
 use super::error::MetaError;
 use super::shard_group;
+use crate::influxql::NAME_BYTES_MAX;
 
 /// Name of the policy a new database gets.
 pub const AUTOMATIC_POLICY: &str = "autogen";
 /// Copies an automatic policy keeps at most.
 const AUTOMATIC_REPLICAS_MAX: u32 = 3;
-const NAME_BYTES_MAX: usize = 255;
 
 /// Applies one command.
 pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {

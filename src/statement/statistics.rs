@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use hashbrown::HashMap;
 
 use crate::cores::{StatementExample, StatementStats};
-use crate::influxql::without_literals;
+use crate::influxql::{bounded_name, without_literals};
 
 /// Texts kept on a core. When there are more, the one that cost least so far makes room: what keeps the server busy stays.
 const STATEMENTS_MAX: usize = 500;
@@ -33,7 +33,7 @@ impl Statistics {
     /// must not be kept; it is called only for a run that is slower than the stored example.
     pub fn note(&self, database: &str, text: &str, run: &Run, example: impl FnOnce() -> Option<String>) {
         let mut known = self.known.borrow_mut();
-        let key = (database.to_owned(), without_literals(text));
+        let key = (bounded_name(database).to_owned(), without_literals(text));
         if known.len() >= STATEMENTS_MAX && !known.contains_key(&key) {
             let cheapest = known.iter().min_by_key(|(_, stats)| stats.total_ns).map(|(key, _)| key.clone());
             cheapest.and_then(|key| known.remove(&key));
@@ -52,7 +52,7 @@ impl Statistics {
         if stats.example.as_ref().is_none_or(|known| known.took_ns < run.took_ns)
             && let Some(text) = example().filter(|text| text.len() <= EXAMPLE_BYTES_MAX)
         {
-            let retention_policy = run.retention_policy.to_owned();
+            let retention_policy = bounded_name(run.retention_policy).to_owned();
             stats.example = Some(StatementExample { text, retention_policy, took_ns: run.took_ns });
         }
     }
@@ -123,6 +123,15 @@ mod tests {
             }),
         };
         assert_eq!((all.len(), &all[0]), (2, &want));
+    }
+
+    #[test]
+    fn overlong_names_are_not_kept_whole() {
+        let (statistics, long) = (Statistics::default(), "x".repeat(100_000));
+        let run = Run { retention_policy: &long, ..run(1, true) };
+        statistics.note(&long, "SHOW USERS", &run, || Some("SHOW USERS".to_owned()));
+        let stats = statistics.list().remove(0);
+        assert_eq!((stats.database.len(), stats.example.unwrap().retention_policy.len()), (256, 256));
     }
 
     #[test]
