@@ -20,14 +20,16 @@ const SCANNED_BYTES_MAX: usize = 32 << 10;
 pub fn redact_passwords(text: &str) -> String {
     let mut secrets = in_urls(text);
     let lower = text.to_ascii_lowercase();
-    match first_secret_clause(&lower) {
-        None => {}
-        Some(start) if text.len() > SCANNED_BYTES_MAX => secrets.push(start..text.len()),
-        Some(_) => {
-            let spans = spans(text);
-            secrets.extend(user_passwords(text, &lower, &spans));
-            secrets.extend(in_destinations(&lower, &spans));
-        }
+    let clause = first_secret_clause(&lower);
+    let may_set_password =
+        |statement: &str| ["create", "set"].iter().any(|word| statement.trim_start().starts_with(word));
+    if text.len() > SCANNED_BYTES_MAX {
+        secrets.extend(clause.map(|start| start..text.len()));
+    } else if clause.is_some() || lower.split(';').any(may_set_password) {
+        let spans = spans(text);
+        secrets.extend(user_passwords(text, &lower, &spans));
+        secrets.extend(in_user_statements(&lower, &spans));
+        secrets.extend(in_destinations(&lower, &spans));
     }
     replaced(text, secrets)
 }
@@ -117,6 +119,26 @@ fn in_destinations(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
                 secrets.extend(in_url(lower, range.start + 1..range.end - 1));
             }
             _ => {}
+        }
+    }
+    secrets
+}
+
+/// Finds the strings after `CREATE USER name` and after `SET`. They are passwords even if the keyword `PASSWORD`
+/// is misspelled or missing.
+fn in_user_statements(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
+    let mut secrets = Vec::new();
+    for statement in spans.split(|span| span.kind == SpanKind::Semicolon) {
+        let mut rest =
+            statement.iter().filter(|span| !matches!(span.kind, SpanKind::Space | SpanKind::Comment));
+        let mut word = || rest.next().map(|span| &lower[span.range.clone()]);
+        let sets_password = match word() {
+            Some("set") => true,
+            Some("create") => word() == Some("user") && word().is_some(),
+            _ => false,
+        };
+        if sets_password {
+            secrets.extend(rest.filter(|span| span.kind == SpanKind::String).map(|span| span.range.clone()));
         }
     }
     secrets
@@ -218,6 +240,9 @@ mod tests {
             ("SET PASSWORD FOR a ", "'x'", ""),
             ("SET PASSWORD FOR \"a;b\" = ", "'x'", "; SHOW USERS"),
             ("SET PASSWORD = ", "'x'", ""),
+            ("CREATE USER a WITH PASWORD ", "'x'", " WITH ALL PRIVILEGES"),
+            ("create user \"a\" identified by ", "'x'", "; SELECT v FROM m WHERE a = 'b'"),
+            ("SHOW USERS; SET PASSWD FOR a = ", "'x'", ""),
             ("SET PASSWORD", &format!(" FOR a = 'x'{}", "; SHOW USERS".repeat(SCANNED_BYTES_MAX)), ""),
             ("-- SET PASSWORD FOR a = ", "'x'", ""),
             ("SELECT v FROM /'/; SET PASSWORD FOR a = ", "'x'", ""),
