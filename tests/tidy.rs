@@ -76,20 +76,32 @@ fn sources(folder: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Returns the source without comment lines and without test-only items, which may use anything.
+/// Returns the source without blank lines, comment lines and test-only items, which may use anything.
 ///
 /// Relies on rustfmt: an item ends at the first line that has the indentation of its attribute and ends
-/// with `;`, `}` or `,`.
+/// with `;`, `}` or `,`, or at an indented `;` that no closing bracket of the item follows.
 fn product_code(text: &str) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let mut code = String::new();
-    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let is_code = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with("//");
+    let mut lines = text.lines().filter(is_code).peekable();
     while let Some(line) = lines.next() {
         if ["#[cfg(test)]", "#[cfg(all(test,"].iter().any(|start| line.trim_start().starts_with(start)) {
-            lines.find(|next| {
-                let without_comment = next.split(" //").next().unwrap_or_default();
-                indent(next) == indent(line) && without_comment.ends_with([';', '}', ','])
-            });
+            let depth = indent(line);
+            let continues = |next: &&str| {
+                indent(next) > depth
+                    || (indent(next) == depth && next.trim_start().starts_with(['}', ')', ']']))
+            };
+            while let Some(next) = lines.next() {
+                let next = next.split(" //").next().unwrap_or_default();
+                let is_last = match indent(next) == depth {
+                    true => next.ends_with([';', '}', ',']),
+                    false => next.ends_with(';') && !lines.peek().is_some_and(continues),
+                };
+                if is_last {
+                    break;
+                }
+            }
         } else {
             code.extend([line, "\n"]);
         }
@@ -107,6 +119,8 @@ fn code_after_a_test_only_item_is_checked() {
         "impl A {\n    fn a() {}\n}\n",
     );
     check("#[cfg(all(test, feature = \"sim\"))]\nmod tests;\nfn a() {}", "fn a() {}\n");
+    check("#[cfg(test)]\nconst A: u8 =\n    1;\n\nfn a() {\n    b();\n}", "fn a() {\n    b();\n}\n");
+    check("{\n    #[cfg(test)]\n    a\n        .b();\n}\nfn a() {}", "{\n}\nfn a() {}\n");
     check("#[cfg(any(test, unix))]\nfn a() {}", "#[cfg(any(test, unix))]\nfn a() {}\n");
 }
 
