@@ -159,6 +159,14 @@ test('data in another retention policy is pointed out and shown', on(async () =>
   await picture(page, 'policies')
 }))
 
+async function runText(text) {
+  await page.locator('.cm-content').click()
+  await page.keyboard.press('Control+a')
+  await page.keyboard.press('Backspace')
+  await page.keyboard.insertText(text)
+  await page.keyboard.press('Control+Enter')
+}
+
 test('a comment does not hide a DROP from the confirmation', on(async () => {
   await data.query('CREATE DATABASE doomed')
   await open('telegraf', '/* x */ DROP DATABASE doomed')
@@ -190,6 +198,20 @@ test('a sorted table refreshes itself, and is shown as JSON', on(async () => {
   assert.deepEqual(results[0].series[0].values.map(row => row[1]), [10, 9, 8])
   await picture(page, 'json')
   await page.getByLabel('Auto-refresh').selectOption('')
+}))
+
+test('auto-refresh keeps the error of a failed change', on(async () => {
+  await data.query('CREATE DATABASE steady')
+  await data.write('steady', 'm v=7 1')
+  page = await openPage()
+  await open('steady', 'SELECT v FROM m', '&view=table&refresh=1s')
+  await page.getByRole('cell', { name: '7', exact: true }).waitFor()
+  await runText('GRANT READ ON steady TO nobody')
+  await page.getByRole('alert').filter({ hasText: 'user not found' }).waitFor()
+  // A tick is skipped while a request is in flight, so the second one shows that the first has ended.
+  await page.waitForResponse(/api\/parse/)
+  await page.waitForResponse(/api\/parse/)
+  assert.deepEqual(await page.getByRole('alert').allTextContents(), ['user not found'])
 }))
 
 test('thousands of measurements do not weigh on a page', on(async () => {

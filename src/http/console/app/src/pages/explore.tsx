@@ -97,6 +97,8 @@ export function Explore() {
     const expanded = expand(q)
     const parsed = q.trim() ? await parseQuery(expanded.text, params, signal) : null
     const isHeld = parsed?.effect !== 'read' && trigger !== 'run'
+    // A change that failed leaves the previous result on the page, whose refresh must not clear the error.
+    if (isHeld && trigger === 'refresh') return
     setHeld(isHeld ? q : '')
     if (!parsed || isHeld) {
       setShown(null)
