@@ -47,6 +47,10 @@ export function expand(q: string): Expanded {
   return { text, usesPicker: used.has('$from') || used.has('$to'), usesStep: used.has('$step'), relocate }
 }
 
+/** Whether a comment may hold a password. The server's parser skips comments, so it cannot tell. */
+export const hasSecretInComment = (q: string) =>
+  [...q.matchAll(TOKEN)].some(([token]) => /^(?:--|\/\*)/.test(token) && /password|:\/\/\S*[@?]/i.test(token))
+
 /** Returns the bound parameters for a range in ms and a window in seconds. `from` is aligned to a window. */
 export const parametersFor = (from: number, to: number, step: number) => ({
   from: Math.floor(from / (step * 1000)) * step * 1e9, to: Math.round(to) * 1e6, step: { duration: `${step}s` }, step_ms: step * 1000,

@@ -214,6 +214,16 @@ test('auto-refresh keeps the error of a failed change', on(async () => {
   assert.deepEqual(await page.getByRole('alert').allTextContents(), ['user not found'])
 }))
 
+test('a password in a comment stays out of the address and the history', on(async () => {
+  await data.query('CREATE DATABASE remarks')
+  await data.write('remarks', 'm v=7 1')
+  page = await openPage()
+  await open('remarks', '', '&view=table')
+  await runText("/* CREATE USER u WITH PASSWORD 'hunter2'; */ SELECT v FROM m")
+  await page.getByRole('cell', { name: '7', exact: true }).waitFor()
+  assert.doesNotMatch(await page.evaluate(() => location.hash + JSON.stringify(localStorage)), /hunter2/)
+}))
+
 test('thousands of measurements do not weigh on a page', on(async () => {
   await data.query('CREATE DATABASE many')
   await data.write('many', Array.from({ length: 5000 }, (_, at) => `kind_${at},host=a value=${at}`).join('\n'))

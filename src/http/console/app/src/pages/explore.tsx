@@ -13,7 +13,7 @@ import { type Schema, chartOf, forgetSchema, schema } from '../schema'
 import { copy, loadDatabases, say } from '../session'
 import { instant, stepFor } from '../time-range'
 import { Tree } from '../tree'
-import { type Expanded, expand, parametersFor } from '../variables'
+import { type Expanded, expand, hasSecretInComment, parametersFor } from '../variables'
 import { Results } from './results'
 
 const PREVIEWS_MAX = 6
@@ -122,9 +122,10 @@ export function Explore() {
     const parsed = await request(q, 'run', signal => parseQuery(expand(q).text, range().params, signal))
     if (!parsed) return
     if (parsed.effect === 'destructive' && !(await confirmed('This changes or removes something', q))) return
-    if (q.trim() && !parsed.hasSecret) remember({ q, db, rp })
+    const hasSecret = parsed.hasSecret || hasSecretInComment(q)
+    if (q.trim() && !hasSecret) remember({ q, db, rp })
     older.current = -1
-    if (q === route.value.q || parsed.hasSecret) return ask(q, 'run')
+    if (q === route.value.q || hasSecret) return ask(q, 'run')
     wanted.current = q
     go({ q, db, rp })
   }
@@ -156,12 +157,14 @@ export function Explore() {
   useEffect(() => () => stop.current?.abort(), [])
 
   const interval = shown?.parsed.effect === 'read' ? refreshMs() : undefined
+  // A query with a password in a comment is shown without being in the address.
+  const refreshed = shown && hasSecretInComment(shown.q) ? shown.q : q
   useEffect(() => {
     if (!interval) return
     // A tick is skipped while a request is in flight, so slow queries do not pile up.
-    const timer = setInterval(() => document.hidden || stop.current || wanted.current !== null || ask(q, 'refresh'), interval)
+    const timer = setInterval(() => document.hidden || stop.current || wanted.current !== null || ask(refreshed, 'refresh'), interval)
     return () => clearInterval(timer)
-  }, [interval, q, from, to, db, rp])
+  }, [interval, refreshed, from, to, db, rp])
 
   const draw = (q: string) => {
     put(q)
