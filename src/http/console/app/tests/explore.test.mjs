@@ -224,6 +224,18 @@ test('a password in a comment stays out of the address and the history', on(asyn
   assert.doesNotMatch(await page.evaluate(() => location.hash + JSON.stringify(localStorage)), /hunter2/)
 }))
 
+test('the confirmation of a delete says that it ignores the chosen retention policy', on(async () => {
+  await data.query('CREATE DATABASE both; CREATE RETENTION POLICY week ON both DURATION 1w REPLICATION 1')
+  await data.write('both', 'm v=1')
+  await open('both', '', '&rp=week')
+  await runText('DELETE FROM m')
+  const title = await page.getByRole('dialog').getByRole('heading').textContent()
+  await page.getByRole('button', { name: 'Run it' }).click()
+  await page.getByText('Done; there is nothing to show.').waitFor()
+  assert.deepEqual(await data.query('SELECT v FROM autogen.m', { db: 'both' }), [{ statement_id: 0 }])
+  assert.match(title, /every retention policy of both/)
+}))
+
 test('thousands of measurements do not weigh on a page', on(async () => {
   await data.query('CREATE DATABASE many')
   await data.write('many', Array.from({ length: 5000 }, (_, at) => `kind_${at},host=a value=${at}`).join('\n'))

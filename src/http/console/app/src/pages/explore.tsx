@@ -21,6 +21,8 @@ const FIND_AFTER_MS = 250
 /** Points a chart gets at most, and the width each wants. */
 const POINTS_MAX = 400
 const POINT_PX = 3
+/** Statements that ignore the retention policy selector. This only chooses the words of the confirmation. */
+const DELETES_POINTS = /\b(?:delete|drop\s+(?:series|measurement))\b/i
 
 /** Where and how an answer was asked for. */
 export type Shown = {
@@ -121,7 +123,8 @@ export function Explore() {
     // A text that does not parse stays out of the address and the history, because it may hold a password.
     const parsed = await request(q, 'run', signal => parseQuery(expand(q).text, range().params, signal))
     if (!parsed) return
-    if (parsed.effect === 'destructive' && !(await confirmed('This changes or removes something', q))) return
+    const title = 'This changes or removes something' + (DELETES_POINTS.test(q) ? `. Points are deleted from every retention policy of ${db}` : '')
+    if (parsed.effect === 'destructive' && !(await confirmed(title, q))) return
     const hasSecret = parsed.hasSecret || hasSecretInComment(q)
     if (q.trim() && !hasSecret) remember({ q, db, rp })
     older.current = -1
