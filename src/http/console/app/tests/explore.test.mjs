@@ -236,6 +236,20 @@ test('the confirmation of a delete says that it ignores the chosen retention pol
   assert.match(title, /every retention policy of both/)
 }))
 
+test('a file with rejected lines is not reported as written', on(async () => {
+  const server = await startServer()
+  try {
+    page = await openPage()
+    await page.goto(server.url + 'ui/')
+    await page.locator('input[type=file]').setInputFiles({ name: 'a.csv', mimeType: 'text/csv', buffer: Buffer.from('time,v\n1,2\n') })
+    await page.getByRole('button', { name: 'Run it' }).click()
+    assert.equal(await page.locator('.note').textContent(), 'a.csv has rejected lines')
+    await page.getByRole('listitem').filter({ hasText: '×' }).first().waitFor()
+  } finally {
+    await server.remove()
+  }
+}))
+
 test('thousands of measurements do not weigh on a page', on(async () => {
   await data.query('CREATE DATABASE many')
   await data.write('many', Array.from({ length: 5000 }, (_, at) => `kind_${at},host=a value=${at}`).join('\n'))

@@ -1,4 +1,5 @@
 // Points by hand, and files of them. On an empty server this is the first page.
+import { signal } from '@preact/signals'
 import { useState } from 'preact/hooks'
 import { go, route } from '../address'
 import { type Refused, ident, query, refusal, send } from '../api'
@@ -105,7 +106,7 @@ export function Write({ isFirst }: { isFirst?: boolean }) {
     {error && <p class="error" role="alert">{error}</p>}
     <p><button class="main big" onClick={write} disabled={!text.trim() || !db || isBusy}>{isFirst ? 'Write them and show me' : may('READ', db) ? 'Write and show' : 'Write'}</button></p>
     {!isFirst && <Rejects db={db} onMend={mend} />}
-    <Files db={db} policy={policy} precision={precision} />
+    <Files db={db} policy={policy} precision={precision} isFirst={isFirst} />
     <details open={isFirst}><summary>Send from a program</summary><pre tabIndex={0}>{programs(db)}</pre></details>
   </div>
 }
@@ -124,13 +125,23 @@ function programs(db: string): string {
 
 type Progress = { name: string; read: number; size: number; isDone: boolean; refused: Map<string, number> }
 
-function Files({ db, policy, precision }: Target & { precision: string }) {
+// The state of an import outlives its page, because the first page is replaced as soon as a database exists.
+const importProgress = signal<Progress | null>(null)
+const importError = signal('')
+
+function Files({ db, policy, precision, isFirst }: Target & { precision: string; isFirst?: boolean }) {
   const [isOver, setOver] = useState(false)
-  const [progress, setProgress] = useState<Progress | null>(null)
-  const [error, setError] = useState('')
+  const [progress, error] = [importProgress.value, importError.value]
+  const setProgress = (progress: Progress | null) => void (importProgress.value = progress)
+
+  function report(problem: string) {
+    say(problem)
+    if (isFirst) go({ page: 'write' })
+  }
 
   async function take(file: File) {
-    setError('')
+    importError.value = ''
+    setProgress(null)
     const refused = new Map<string, number>()
     const headings = new Headings({ db, policy })
     let run = 0
@@ -156,9 +167,11 @@ function Files({ db, policy, precision }: Target & { precision: string }) {
       setProgress({ name: file.name, read: file.size, size: file.size, isDone: true, refused })
       forgetSchema()
       await loadDatabases()
-      say(`${file.name} is written`)
+      if (refused.size) report(`${file.name} has rejected lines`)
+      else say(`${file.name} is written`)
     } catch (error) {
-      setError((error as Error).message)
+      importError.value = (error as Error).message
+      report(`The import of ${file.name} failed`)
     }
   }
   return <>
