@@ -104,7 +104,7 @@ fn a_full_disk_says_so_and_takes_writes_again_when_there_is_room() {
 }
 
 #[test]
-fn a_rename_is_atomic_and_removed_folders_take_their_files_along() {
+fn a_rename_is_atomic_and_only_empty_directories_can_be_removed() {
     let disk = SimDisk::new(6);
     block_on(async {
         disk.create_dir_all("d/e").await.unwrap();
@@ -123,6 +123,7 @@ fn a_rename_is_atomic_and_removed_folders_take_their_files_along() {
         for (path, _) in disk.files() {
             disk.remove_file(&path).await.unwrap();
         }
+        disk.remove_dir("d/e").await.unwrap();
         disk.remove_dir("d").await.unwrap();
         disk.sync_dir("").await.unwrap();
         assert!(disk.list("d").await.unwrap().is_empty());
