@@ -415,7 +415,10 @@ async fn wait_for_former_writes(handle: &Handle, path: &Path) -> Result<()> {
 }
 
 fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>) -> Error {
-    disk_error(operation, path, error.raw_os_error().unwrap_or(libc::EIO))
+    // After an open, glommio looks the path up again. If that fails, only the kind of the error survives.
+    let is_missing = matches!(error, GlommioError::EnhancedIoError { source, .. } if source.kind() == io::ErrorKind::NotFound);
+    let fallback = if is_missing { libc::ENOENT } else { libc::EIO };
+    disk_error(operation, path, error.raw_os_error().unwrap_or(fallback))
 }
 
 pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Error {
