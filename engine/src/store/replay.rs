@@ -19,7 +19,8 @@ use crate::together::together;
 use crate::wal::{Entry, WalReplay};
 
 /// Folders read side by side: each takes a few waits for the disk, and a node may have thousands.
-pub(super) const FOLDERS_AT_ONCE: usize = 32;
+/// Opening a manifest briefly takes two descriptors, so a core needs twice this many.
+pub(super) const FOLDERS_AT_ONCE: usize = 16;
 
 /// Kind and body of an entry.
 pub(super) fn parts<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
