@@ -335,3 +335,16 @@ fn of_one_series_the_core_that_has_it_is_asked_alone_and_a_new_one_is_seen_at_on
     write(3);
     sees("h = 'h3'", "1");
 }
+
+#[test]
+fn thousands_of_field_conditions_do_not_overflow_the_stack() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    assert_eq!(client.write("db=db", "m v=1 1\nm v=2 2").status, 204);
+    for operator in [" AND ", " OR "] {
+        let condition = vec!["v=1"; 3_000].join(operator);
+        let response = client.query("db", &format!("SELECT count(v) FROM m WHERE {condition}"));
+        assert!(response.contains(",1]]"), "{operator}: {response}");
+    }
+}

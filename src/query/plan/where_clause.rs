@@ -43,28 +43,34 @@ pub fn split_condition(
     let mut conjuncts = Vec::new();
     gather(condition, &mut conjuncts);
     let mut series = Vec::new();
-    let mut rows: Option<ScanExpr> = None;
+    let mut rows = Vec::new();
     for conjunct in conjuncts {
         if let Some(filter) = tag_filter(conjunct, at) {
             series.push(filter);
             continue;
         }
-        let expr = row_expr(conjunct, at)?;
-        rows = Some(match rows {
-            None => expr,
-            Some(before) => ScanExpr::Binary {
-                op: tidemark_engine::scan::request::BinaryOp::And,
-                left: Box::new(before),
-                right: Box::new(expr),
-            },
-        });
+        rows.push(row_expr(conjunct, at)?);
     }
     let series = match series.len() {
         0 => None,
         1 => series.pop(),
         _ => Some(TagFilter::And(series)),
     };
-    Ok((series, rows))
+    Ok((series, conjunction(rows)))
+}
+
+/// Joins conditions with AND in a balanced tree, because evaluating a long chain would overflow the stack.
+fn conjunction(mut conditions: Vec<ScanExpr>) -> Option<ScanExpr> {
+    if conditions.len() < 2 {
+        return conditions.pop();
+    }
+    let right = conjunction(conditions.split_off(conditions.len() / 2))?;
+    let left = conjunction(conditions)?;
+    Some(ScanExpr::Binary {
+        op: tidemark_engine::scan::request::BinaryOp::And,
+        left: Box::new(left),
+        right: Box::new(right),
+    })
 }
 
 fn gather<'a>(condition: &'a Expr, out: &mut Vec<&'a Expr>) {
