@@ -24,9 +24,9 @@ pub fn normalize(value: Value, key: &str) -> Value {
             let number = value.as_integer().or_else(|| value.as_str()?.parse().ok());
             number.map_or(value, |ns| format!("{}ns", ns.max(0)).into())
         }
-        ("http.unix-socket-permissions" | "http.unix-socket-group", Value::Integer(number)) => {
-            number.to_string().into()
-        }
+        // TOML's 0o660 arrives as 432, so a smaller number may not be the digits that were written.
+        ("http.unix-socket-permissions", Value::Integer(number @ 600..))
+        | ("http.unix-socket-group", Value::Integer(number)) => number.to_string().into(),
         ("http.access-log-status-filters", Value::Array(filters)) => {
             let as_text =
                 |filter: Value| filter.as_integer().map_or(filter, |status| status.to_string().into());

@@ -96,3 +96,13 @@ fn every_spelling_of_version_prints_the_commit() {
     let is_checkout = git.output().is_ok_and(|output| output.status.success());
     assert_eq!(tidemark::BUILD_COMMIT != "unknown", is_checkout);
 }
+
+#[test]
+fn a_socket_mode_written_as_an_octal_integer_is_rejected() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n[http]\nunix-socket-permissions = 0o660\n";
+    std::fs::write(file.path(), text).expect("written");
+    let output = tidemarkd(&["config", "-config"]).arg(file.path()).output().expect("it runs");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("unix-socket-permissions"), "{error}");
+}
