@@ -1,6 +1,7 @@
-//! Prints bytes per value of TSM files and the cost of encoding and decoding, on walks like those of TSBS.
+//! Benchmarks the codecs and TSM files on TSBS-style random walks. Prints bytes per value and the CPU cost of
+//! encoding and decoding.
 //!
-//! `cargo run --release -p tidemark-engine --features sim --example tsm_figures`
+//! `cargo run --release -p tidemark-engine --features sim --example tsm_bench`
 
 use futures_lite::future::block_on;
 use std::hint::black_box;
@@ -11,14 +12,14 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter, Wanted};
 
-/// CPU time of this process: other programs on the machine do not count.
+/// A reading of this process's CPU clock, which excludes time used by other processes.
 #[derive(Clone, Copy)]
 struct Instant(f64);
 
 impl Instant {
     fn now() -> Self {
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: the clock is a constant and the pointer is to a value of ours.
+        // SAFETY: the clock ID is a valid constant, and the pointer refers to a live local variable.
         unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut time) };
         Self(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
     }
@@ -184,8 +185,12 @@ fn file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
     let mut keys: Vec<(Vec<u8>, usize)> = (0..hosts)
         .map(|host| {
             let key = format!(
-                "cpu,arch=x{},datacenter=eu-west-1{},hostname=host_{host},os=Ubuntu16.04LTS,rack={},region=eu-west-1,service={},service_environment=test,service_version=1,team=SF",
-                host % 2 * 32 + 32, ['a', 'b', 'c'][host % 3], random.next() % 100, random.next() % 20
+                "cpu,arch=x{},datacenter=eu-west-1{},hostname=host_{host},os=Ubuntu16.04LTS,rack={},\
+                 region=eu-west-1,service={},service_environment=test,service_version=1,team=SF",
+                host % 2 * 32 + 32,
+                ['a', 'b', 'c'][host % 3],
+                random.next() % 100,
+                random.next() % 20
             );
             (key.into_bytes(), host)
         })
@@ -203,7 +208,7 @@ fn file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
         .collect();
     let times: Vec<i64> = (0..rows as i64).map(|row| (1_451_606_400 + row * 10) * 1_000_000_000).collect();
     block_on(async {
-        disk.create_dir_all("d").await.expect("folder");
+        disk.create_dir_all("d").await.expect("create directory");
         let start = Instant::now();
         let mut writer = TsmWriter::create(&disk, "d/1.tsm", temperature).await.expect("created");
         for (key, host) in &keys {
@@ -237,8 +242,9 @@ fn file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
         let read = start.elapsed();
         assert_eq!(values as u64, meta.values);
         println!(
-            "{hosts} series x {rows} rows x {fields} ints, {temperature:?}: {} B = {:.3} B/value, {:.1} B/series; \
-             write {:.1} ns/value, read {:.1} ns/value; open {opened:?}; {} pages, resident {} B, writer {} B",
+            "{hosts} series x {rows} rows x {fields} ints, {temperature:?}: {} B = {:.3} B/value, \
+             {:.1} B/series; write {:.1} ns/value, read {:.1} ns/value; open {opened:?}; {} pages, \
+             resident {} B, writer {} B",
             meta.bytes,
             meta.bytes as f64 / meta.values as f64,
             meta.bytes as f64 / hosts as f64,

@@ -1,24 +1,28 @@
-//! One block: up to [`BLOCK_ROWS_MAX`] rows of ONE series, in column groups that share a timestamp column.
+//! Block encoding. A block holds up to [`BLOCK_ROWS_MAX`] rows of a single series, in column groups that each
+//! share a timestamp column.
 //!
-//! A block's bytes are its chunks end to end: for each group the timestamps, then the columns. Everything needed to read
-//! them stands in the block's entry in the index page: the *shape* (which groups with which columns; kept once per page)
-//! and the *chunk table* (lengths, checksums, null counts, statistics), so that a column is read without its neighbours.
+//! A block's data is a sequence of chunks: for each group, the timestamps and then the columns. The block's
+//! entry in the index page holds the metadata needed to read any column on its own. The *shape* lists the
+//! groups and their columns, and is stored once per page. The *chunk table* holds lengths, checksums, null
+//! counts and statistics.
 //!
 //! ```text
-//! chunk table, in the order of the shape, per group
-//!   not the first group: varint rows · scaled (its first time - the block's) · scaled (the block's last time - its)
-//!   timestamps:          varint length · [u32 crc32c]
-//!   per column:          varint length · [u32 crc32c] · nullable: varint rows without a value · [statistics]
+//! chunk table, per group in shape order
+//!   except first group: varint rows · scaled (group min time - block min time)
+//!                       · scaled (block max time - group max time)
+//!   timestamps:         varint length · [u32 crc32c]
+//!   per column:         varint length · [u32 crc32c] · if nullable: varint null count · [statistics]
 //! column chunk
-//!   rows without a value: varint length of the presence · presence (the boolean encoding)
-//!   the present values (see codec)
+//!   if it has nulls:    varint bitmap length · presence bitmap (boolean encoding)
+//!   non-null values (see codec)
 //! ```
-//! A checksum is left out for an empty chunk, and in blocks that live inside their index page: the page's own covers
-//! them. Statistics are left out of blocks of fewer than [`STATISTICS_ROWS_MIN`] rows, where they would be as big as the
-//! values.
+//! The checksum is omitted for empty chunks, and for inline blocks, which the index page's checksum covers.
+//! Statistics are omitted for blocks with fewer than [`STATISTICS_ROWS_MIN`] rows, where they would be as
+//! large as the values.
 //!
-//! Groups: the columns present in at least half of the block's rows share the block's timestamps, with a presence
-//! bitmap where needed; of the remaining columns the same again, on the rows that any of them has.
+//! Columns with a value in at least half of the block's rows form the first group, with a presence bitmap
+//! where needed. The rule is then repeated for the remaining columns, over the rows in which any of them has
+//! a value.
 
 use super::FieldId;
 use super::statistics::{self, Statistics};
@@ -31,21 +35,22 @@ use crate::codec::{
 };
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
 
-/// Rows of a block at most: one unit of decoding, small enough for the first cache level per column.
+/// Maximum rows per block. A block is the unit of decoding, and one column of this size fits in the L1 cache.
 pub const BLOCK_ROWS_MAX: usize = 1024;
-/// Bytes of strings after which a block is cut.
+/// A block is split if its strings exceed this many bytes.
 pub const BLOCK_STRING_BYTES_MAX: usize = 256 << 10;
-/// Rows from which a block's columns have statistics.
+/// Minimum rows for a block to store column statistics.
 pub const STATISTICS_ROWS_MIN: usize = 32;
 
-/// Rows read from a block: strictly increasing times and one column per found field.
+/// Decoded rows of a block: strictly increasing timestamps, and one column for each requested field that the
+/// block contains.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct BlockRows {
     pub times: Vec<i64>,
     pub columns: Vec<(FieldId, Column)>,
 }
 
-/// Which groups and columns a block has.
+/// The groups of a block and the columns in each.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct BlockShape {
     pub groups: Vec<Vec<ColumnShape>>,
@@ -55,17 +60,17 @@ pub struct BlockShape {
 pub struct ColumnShape {
     pub field: FieldId,
     pub field_type: FieldType,
-    /// Some row of the group has no value.
+    /// True if at least one row of the group has no value.
     pub is_nullable: bool,
 }
 
-/// A stretch of a block's bytes.
+/// A byte range within a block's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Chunk {
-    /// From the block's start.
+    /// Offset from the start of the block.
     pub at: usize,
     pub length: usize,
-    /// `None`: covered by the page, or empty.
+    /// `None` if the chunk is empty or covered by the index page's checksum.
     pub crc: Option<u32>,
 }
 
@@ -109,7 +114,8 @@ impl BlockShape {
             for _ in 0..take_length(bytes)? {
                 let field = take_count(bytes, u32::MAX as usize)?;
                 let byte = crate::codec::varint::take_byte(bytes)?;
-                let field_type = FieldType::from_byte(byte >> 1).ok_or(DecodeError("field type"))?;
+                let field_type = FieldType::from_byte(byte >> 1)
+                    .ok_or(DecodeError("invalid field type in block shape"))?;
                 columns.push(ColumnShape {
                     field: FieldId(field as u32),
                     field_type,
@@ -122,7 +128,7 @@ impl BlockShape {
     }
 }
 
-/// The time and size of a block, as its entry has them.
+/// A block's row count and time range, as stored in its index entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockExtent {
     pub rows: usize,
@@ -131,7 +137,7 @@ pub struct BlockExtent {
     pub is_inline: bool,
 }
 
-/// Reads a chunk table; the length of the block's data comes with it.
+/// Decodes a chunk table. Also returns the total length of the block's data.
 pub fn take_chunks(
     shape: &BlockShape,
     extent: BlockExtent,
@@ -170,12 +176,12 @@ pub fn take_chunks(
     Ok((groups, at))
 }
 
-/// Appends a chunk table. `crc_of` is asked for the checksum of each chunk that is not empty.
+/// Appends a chunk table to `out`. Unless the block is inline, every non-empty chunk must have a checksum.
 pub fn put_chunks(groups: &[GroupChunks], extent: BlockExtent, hints: &[FloatHint], out: &mut Vec<u8>) {
     let put_chunk = |chunk: &Chunk, out: &mut Vec<u8>| {
         put_varint(out, chunk.length as u64);
         if !extent.is_inline && chunk.length > 0 {
-            debug_assert!(chunk.crc.is_some(), "BUG: a chunk without its checksum");
+            debug_assert!(chunk.crc.is_some(), "BUG: chunk has no checksum");
             out.extend_from_slice(&chunk.crc.unwrap_or(0).to_le_bytes());
         }
     };
@@ -200,17 +206,17 @@ pub fn put_chunks(groups: &[GroupChunks], extent: BlockExtent, hints: &[FloatHin
     }
 }
 
-/// Rows of one series on their way into a block. Kept by the writer, so that its buffers serve every block.
+/// Encodes rows of one series into a block. The writer reuses one encoder, and its buffers, for all blocks.
 #[derive(Debug, Default)]
 pub struct BlockEncoder {
-    /// Per field.
+    /// Indexed by field ID.
     pub hints: Vec<FloatHint>,
     pub temperature: Temperature,
     /// The chunks of the encoded block.
     pub data: Vec<u8>,
     pub shape: BlockShape,
     pub groups: Vec<GroupChunks>,
-    /// Lists of a group's columns, kept for their memory.
+    /// Column lists of an earlier group, retained to reuse their allocations.
     spare: (Vec<ColumnShape>, Vec<ColumnChunk>),
 }
 
@@ -219,8 +225,8 @@ impl BlockEncoder {
         Self { temperature, ..Self::default() }
     }
 
-    /// Encodes rows `from..to`. Rows without any value are left out; the extent that is left, `None` if nothing is.
-    /// Whether the block becomes inline is the writer's choice.
+    /// Encodes rows `from..to`, skipping rows that have no values. Returns the extent of the encoded rows, or
+    /// `None` if there are none. The writer decides afterward whether to inline the block.
     pub fn encode(
         &mut self,
         times: &[i64],
@@ -229,7 +235,7 @@ impl BlockEncoder {
         to: usize,
     ) -> Option<BlockExtent> {
         self.data.clear();
-        // The first group's lists serve the next block too: most have one group of the same columns.
+        // Reuse one group's lists, because most blocks have a single group with the same columns.
         let chunks = self.groups.pop().map(|group| group.columns);
         self.spare = (self.shape.groups.pop().unwrap_or_default(), chunks.unwrap_or_default());
         self.shape.groups.clear();
@@ -280,7 +286,7 @@ impl BlockEncoder {
                 rows.words.iter_mut().zip(&bits.words).for_each(|(all, word)| *all |= word);
             }
             let row_count = rows.count();
-            // The first group always has every row, whatever its columns: the block's extent is the first group's.
+            // The first group always includes every row, because its extent is the block's extent.
             let mut chosen: Vec<usize> = (0..left.len()).filter(|&at| left[at].3 * 2 >= row_count).collect();
             if chosen.is_empty() && !is_first && left.len() > ALIKE_COLUMNS_MIN {
                 self.encode_alike(times, left, from, to);
@@ -320,7 +326,7 @@ impl BlockEncoder {
         Some(())
     }
 
-    /// A group for each set of columns that have the same rows.
+    /// Encodes one group for each set of columns that have identical presence bitmaps.
     fn encode_alike(&mut self, times: &[i64], mut columns: Vec<Left<'_>>, from: usize, to: usize) {
         columns.sort_by(|(_, _, bits, _), (_, _, others, _)| bits.words.cmp(&others.words));
         let all = Vec::new();
@@ -331,8 +337,8 @@ impl BlockEncoder {
         }
     }
 
-    /// One group. `presence` gives a column's presence among the group's rows and among `from..to`; `None` when it has
-    /// them all.
+    /// Encodes one group. `presence` maps a column index to the column's presence among the group's rows and
+    /// among `from..to`, or to `None` if the column has a value in every row.
     fn encode_group<'p, 'c>(
         &mut self,
         times: &[i64],
@@ -401,7 +407,7 @@ impl BlockEncoder {
         Chunk { at, length: self.data.len() - at, crc: None }
     }
 
-    /// Computes the checksums of all chunks: for a block that lives outside its page.
+    /// Computes the checksums of all chunks. Only blocks that are not inline need them.
     pub fn checksum(&mut self) {
         let data = &self.data;
         let set =
@@ -413,14 +419,14 @@ impl BlockEncoder {
     }
 }
 
-/// A column that is in no group yet: the rows of the block that have a value, and how many.
+/// A column that has not been assigned to a group yet, with its presence bitmap and value count.
 type Left<'a> = (FieldId, &'a Column, Bitmap, usize);
 
-/// Columns of which each has few of the rows are put into groups at once, if they are so many: one group after the other
-/// would be found by looking at all of them.
+/// If more than this many sparse columns remain, they are grouped in a single pass. Otherwise finding each
+/// group would scan all of them again.
 const ALIKE_COLUMNS_MIN: usize = 16;
 
-/// The values of the set rows of `from..to`, end to end.
+/// Returns the values of the rows in `from..to` whose bit is set, densely packed.
 fn gather(data: &ColumnData, bits: Option<&Bitmap>, from: usize, to: usize) -> ColumnData {
     fn pick<T: Copy>(values: &[T], bits: Option<&Bitmap>) -> Vec<T> {
         match bits {
@@ -445,14 +451,14 @@ fn gather(data: &ColumnData, bits: Option<&Bitmap>, from: usize, to: usize) -> C
     }
 }
 
-/// The timestamps of a group.
+/// Decodes the timestamps of a group.
 pub fn decode_times(group: &GroupChunks, bytes: &[u8]) -> Result<Vec<i64>, DecodeError> {
     let mut times = Vec::with_capacity(group.rows);
     timestamp::decode(bytes, group.rows, group.min_time, group.max_time, &mut times)?;
     Ok(times)
 }
 
-/// The present values of a column of a group of `rows`.
+/// Decodes only the non-null values of a column. `rows` is the row count of its group.
 pub fn decode_present(
     column: &ColumnChunk,
     rows: usize,
@@ -464,7 +470,7 @@ pub fn decode_present(
     decode_column(column.shape.field_type, bytes, rows - column.nulls)
 }
 
-/// A column of a group of `rows`.
+/// Decodes a column, including its nulls. `rows` is the row count of its group.
 pub fn decode_group_column(
     column: &ColumnChunk,
     rows: usize,
@@ -478,7 +484,7 @@ pub fn decode_group_column(
     let mut bits = Bitmap::filled(rows, false);
     present.iter().enumerate().filter(|(_, bit)| **bit).for_each(|(row, _)| bits.set(row, true));
     if bits.count() != rows - column.nulls {
-        return Err(DecodeError("presence"));
+        return Err(DecodeError("presence bitmap does not match the null count"));
     }
     let dense = decode_column(column.shape.field_type, bytes, rows - column.nulls)?;
     let rows_of: Vec<u32> = (0..rows as u32).filter(|&row| bits.get(row as usize)).collect();
@@ -490,7 +496,7 @@ fn take_presence<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     take_bytes(bytes, length)
 }
 
-/// Puts value `i` into slot `rows_of[i]` of `rows`.
+/// Expands `dense` to `rows` slots, storing value `i` in slot `target_rows[i]`.
 fn scatter(dense: &ColumnData, rows_of: &[u32], rows: usize) -> ColumnData {
     fn place<T: Copy + Default>(dense: &[T], rows_of: &[u32], rows: usize) -> Vec<T> {
         let mut out = vec![T::default(); rows];
@@ -519,7 +525,7 @@ fn scatter(dense: &ColumnData, rows_of: &[u32], rows: usize) -> ColumnData {
     }
 }
 
-/// Joins groups of one block: the union of their times, each column spread over it.
+/// Joins the groups of a block. The result has the union of their timestamps, with each column aligned to it.
 pub fn join_groups(mut groups: Vec<BlockRows>) -> BlockRows {
     if groups.len() <= 1 {
         return groups.pop().unwrap_or_default();

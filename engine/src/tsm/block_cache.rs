@@ -1,7 +1,7 @@
-//! The core's cache of checked pages and chunks, bounded by bytes. One per core; its entries are shared by `Rc`, so that
-//! an entry thrown out lives as long as its reader needs it.
+//! A per-core, size-limited cache of TSM pages, blocks and chunks. Entries are reference-counted, so an
+//! evicted entry stays alive while a reader uses it.
 //!
-//! Second chance: a hand goes round; what was used since it last passed stays, the rest goes.
+//! Eviction uses the CLOCK (second chance) algorithm.
 
 use super::index::IndexPage;
 use super::open_file::OpenFiles;
@@ -11,7 +11,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// Something read from a file and found whole, or written to it.
+/// A cache entry that was read from or written to a file. Pages and chunks have been verified, whereas blocks
+/// are verified lazily.
 #[derive(Debug, Clone)]
 pub enum Cached {
     Page(Rc<IndexPage>),
@@ -20,21 +21,21 @@ pub enum Cached {
     Block(Rc<BlockBytes>),
 }
 
-/// The data of a block as it stands in its file.
+/// The encoded data of a block.
 #[derive(Debug)]
 pub struct BlockBytes {
     pub bytes: Box<[u8]>,
-    /// Which of the first 64 chunks were found whole.
+    /// Bitmap of the verified chunks among the first 64.
     checked: Cell<u64>,
 }
 
 impl BlockBytes {
-    /// As read; its chunks are still to be checked.
+    /// Wraps data that was read from disk. Its chunks are not verified yet.
     pub fn read(bytes: &[u8]) -> Rc<Self> {
         Rc::new(Self { bytes: bytes.into(), checked: Cell::new(0) })
     }
 
-    /// As written a moment ago.
+    /// Wraps data that was just written and needs no verification.
     pub fn written(bytes: &[u8]) -> Rc<Self> {
         Rc::new(Self { bytes: bytes.into(), checked: Cell::new(u64::MAX) })
     }
@@ -50,30 +51,31 @@ impl BlockBytes {
     }
 }
 
-/// Which file (a number given when it was opened) and which offset.
+/// A cache file ID and a byte offset in that file.
 type Key = (u64, u64);
 
-/// Bytes of an entry beyond its contents.
+/// Memory overhead per entry.
 const ENTRY_BYTES: usize = 96;
 
-/// What is written enters as long as the cache holds no more than this: what was just written is what is asked about most,
-/// but a server that is only written to is not to grow by it.
+/// Newly written data is cached only while the cache is smaller than this. Recent data is queried most often,
+/// but a write-only workload should not fill the cache.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
 
-/// Damaged files that are remembered until somebody asks for them. Others are found again when they are read again.
+/// Limit on corrupt files waiting to be reported. Any others are detected again on their next read.
 const DAMAGED_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub struct BlockCache {
     inner: RefCell<Inner>,
     next_file: Cell<u64>,
-    /// Files that were written through the cache and are not open yet, by path.
+    /// Maps paths to cache file IDs for files that were written through the cache and have not been opened
+    /// yet.
     written: RefCell<HashMap<String, u64>>,
     hits: Cell<u64>,
     misses: Cell<u64>,
-    /// What is not in it is read from these.
+    /// The file descriptors used to read on a cache miss.
     open_files: Rc<OpenFiles>,
-    /// Paths of files in which damage was found.
+    /// Paths of files in which corruption was detected.
     damaged: RefCell<BTreeSet<String>>,
 }
 
@@ -102,7 +104,7 @@ impl BlockCache {
         Rc::new(cache)
     }
 
-    /// The files its core reads.
+    /// Returns the core's file descriptor cache.
     pub fn open_files(&self) -> &Rc<OpenFiles> {
         &self.open_files
     }
@@ -114,17 +116,18 @@ impl BlockCache {
         }
     }
 
-    /// Files in which damage was found since the last call.
+    /// Returns the files in which corruption was detected since the last call.
     pub fn take_damaged(&self) -> BTreeSet<String> {
         self.damaged.take()
     }
 
-    /// A number for a file that is opened now, never given again.
+    /// Allocates a cache file ID. IDs are never reused.
     pub fn register_file(&self) -> u64 {
         self.next_file.replace(self.next_file.get() + 1)
     }
 
-    /// The number of a file that is written now: what is put under it is there for whoever opens the path.
+    /// Allocates a cache file ID for a file that is about to be written. The first reader to open `path`
+    /// inherits the ID and its entries.
     pub fn begin_file(&self, path: &str) -> u64 {
         self.forget_written(path);
         let file = self.register_file();
@@ -132,13 +135,13 @@ impl BlockCache {
         file
     }
 
-    /// The number for a file that is opened now.
+    /// Returns the cache file ID for a file that is being opened.
     pub fn open_file(&self, path: &str) -> u64 {
         let written = self.written.borrow_mut().remove(path);
         written.unwrap_or_else(|| self.register_file())
     }
 
-    /// Drops what is there of a file that was written and never opened.
+    /// Evicts the entries of a file that was written but never opened.
     pub fn forget_written(&self, path: &str) {
         let written = self.written.borrow_mut().remove(path);
         if let Some(file) = written {
@@ -146,7 +149,7 @@ impl BlockCache {
         }
     }
 
-    /// As [`put`](Self::put), of what is being written.
+    /// Inserts newly written data, unless the cache has reached the size limit for writes.
     pub fn put_written(&self, file: u64, offset: u64, value: impl FnOnce() -> Option<Cached>) {
         let bytes_max = self.inner.borrow().bytes_max;
         if self.bytes() < WRITTEN_BYTES_MAX.min(bytes_max / 4)
@@ -168,7 +171,7 @@ impl BlockCache {
         })
     }
 
-    /// Whether it is there; that does not count as a use.
+    /// Returns whether the entry exists, without marking it as used.
     pub fn has(&self, file: u64, offset: u64) -> bool {
         self.inner.borrow().entries.contains_key(&(file, offset))
     }
@@ -202,7 +205,7 @@ impl BlockCache {
         inner.bytes += bytes;
     }
 
-    /// Drops everything of a file that is gone.
+    /// Evicts all entries of a file.
     pub fn forget_file(&self, file: u64) {
         let mut inner = self.inner.borrow_mut();
         for at in 0..inner.slots.len() {
@@ -212,12 +215,12 @@ impl BlockCache {
         }
     }
 
-    /// Bytes held now; at most the bound it was made with.
+    /// Returns the current size in bytes, which never exceeds the limit.
     pub fn bytes(&self) -> usize {
         self.inner.borrow().bytes
     }
 
-    /// Found and not found since the start.
+    /// Returns the hit and miss counts since startup.
     pub fn hits_and_misses(&self) -> (u64, u64) {
         (self.hits.get(), self.misses.get())
     }
@@ -225,7 +228,7 @@ impl BlockCache {
 
 impl Inner {
     fn make_room(&mut self, bytes: usize) {
-        // Twice round at most: the first round takes every entry's second chance.
+        // Two passes are enough, because the first clears every `is_used` flag.
         let mut steps = self.slots.len() * 2;
         while self.bytes + bytes > self.bytes_max && steps > 0 {
             steps -= 1;
@@ -278,7 +281,7 @@ mod tests {
         cache.put_written(file, 7, || Some(bytes(100)));
         assert_eq!(cache.open_file("a"), file);
         assert!(cache.get(file, 7).is_some());
-        // Once open, it is forgotten with its reader.
+        // Once the file is open, its entries are evicted only when the reader is dropped.
         cache.forget_written("a");
         assert!(cache.get(file, 7).is_some());
         assert_ne!(cache.open_file("a"), file);

@@ -1,7 +1,10 @@
-//! The tags of an input of a merge that has all series written so far, at the same positions. When that holds to the end,
-//! its tag pages serve again as they stand; where it ends, the postings of the series before are taken from them.
+//! Reuses the tag pages of a compaction input.
 //!
-//! Most merges are of files with the same series, and of very many small series the postings are a quarter of the work.
+//! If the output has the same series at the same positions as the input, the input's tag pages are copied
+//! unchanged. If the two diverge, the postings of the series up to that point are loaded from those pages.
+//!
+//! Most compactions merge files with the same series. With many small series, building the postings would be
+//! a quarter of the work.
 
 use std::rc::Rc;
 
@@ -12,13 +15,13 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::pace::Pace;
 
-/// See the head of this file.
+/// The tag pages of an input that contains every series written so far, at the same positions.
 pub(super) struct Followed<D: Disk> {
     reader: TsmReader<D>,
     pub schema: Rc<Schema>,
 }
 
-/// Nanoseconds, about, that noting one series of one value takes.
+/// Approximate cost in nanoseconds of adding one series to a posting list.
 const NOTED_NS: u64 = 40;
 
 impl<D: Disk> Followed<D> {
@@ -26,18 +29,18 @@ impl<D: Disk> Followed<D> {
         Ok(Self { schema: reader.schema().await?, reader: reader.clone() })
     }
 
-    /// Series of the file.
+    /// Returns the number of series in the input file.
     pub fn series(&self) -> u32 {
         self.reader.meta().series
     }
 
-    /// Tag pages from the one at `at` on, as many as one read gives: their bytes, checked. Nothing is kept in the block
+    /// Reads and verifies as many tag pages as fit in one read, starting at index `at`. Bypasses the block
     /// cache.
     pub async fn pages(&self, at: usize) -> Result<Vec<Vec<u8>>> {
         self.reader.read_tag_pages(&self.schema, at).await
     }
 
-    /// Notes the tags of the series before `end`.
+    /// Adds the postings of the series at positions below `end` to `tags`.
     pub async fn note_tags(&self, end: u32, tags: &mut TagBuilder, pace: &Pace) -> Result<()> {
         if end == 0 {
             return Ok(());
@@ -74,7 +77,7 @@ mod tests {
     use crate::model::{Column, ColumnData, FieldType, SeriesKey, series_key};
     use crate::tsm::{BlockCache, TsmWriter};
 
-    /// A series by measurement, host and region; of the second measurement some series have no region.
+    /// Builds a series key. Some series of the second measurement have no region tag.
     fn key((measurement, host, region): (u8, u16, u8)) -> Vec<u8> {
         let (host, region_name) = (format!("h, {host}"), format!("eu-{region}"));
         let mut tags = vec![(b"host".as_slice(), host.as_bytes()), (b"region", region_name.as_bytes())];
@@ -82,7 +85,8 @@ mod tests {
         SeriesKey::build(&[b'm', b'0' + measurement], &tags).0
     }
 
-    /// Writes one row of each series, with the tags of a file that has `theirs` where they serve.
+    /// Writes one row per series. `tag_source` is an optional file, with its keys, whose tag pages may be
+    /// reused.
     async fn write(
         disk: &SimDisk,
         path: &str,
@@ -107,7 +111,7 @@ mod tests {
 
     type Postings = BTreeMap<(Vec<u8>, Option<Vec<u8>>, Vec<u8>), Vec<u32>>;
 
-    /// The series of every measurement and of every tag value, by names.
+    /// Reads the posting list of every measurement and tag value, keyed by name.
     async fn postings_of(reader: &TsmReader<SimDisk>) -> Result<Postings> {
         let schema = reader.schema().await?;
         let (mut postings, mut at) = (Postings::new(), 0);
@@ -140,12 +144,12 @@ mod tests {
 
     async fn disk() -> SimDisk {
         let disk = SimDisk::new(3);
-        disk.create_dir_all("data").await.expect("a folder");
+        disk.create_dir_all("data").await.expect("create directory");
         disk
     }
 
     proptest! {
-        /// Whether the new file has the very same series or more of them, wherever those stand.
+        /// The output may have the same series as the input, or additional series at any position.
         #[test]
         fn postings_are_those_of_the_series_written(
             theirs in prop::collection::btree_set((0u8..3, 0u16..400, 0u8..5), 1..120),
@@ -156,8 +160,9 @@ mod tests {
             block_on(async {
                 let disk = disk().await;
                 let reader = write(&disk, "data/1.tsm", &theirs, None).await.expect("written");
-                let merged = write(&disk, "data/2.tsm", &all, Some((&reader, &theirs))).await.expect("written");
-                merged.verify().await.expect("whole");
+                let source = Some((&reader, &theirs));
+                let merged = write(&disk, "data/2.tsm", &all, source).await.expect("written");
+                merged.verify().await.expect("valid file");
                 assert_eq!(postings_of(&merged).await.expect("reads"), postings_wanted(&all));
             });
         }
@@ -172,7 +177,7 @@ mod tests {
             let schema = reader.schema().await.expect("reads");
             assert!(schema.tag_pages.len() > 10, "{} pages", schema.tag_pages.len());
             let copy = write(&disk, "data/2.tsm", &keys, Some((&reader, &keys))).await.expect("written");
-            copy.verify().await.expect("whole");
+            copy.verify().await.expect("valid file");
             let copied = copy.schema().await.expect("reads");
             let facts = |schema: &Schema| -> Vec<(Vec<u8>, u32, u32)> {
                 schema.tag_pages.iter().map(|page| (page.first_key.clone(), page.length, page.crc)).collect()

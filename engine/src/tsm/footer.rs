@@ -1,19 +1,20 @@
-//! The last [`FOOTER_BYTES`] of a file: where the sections stand, and what the file holds in sum.
+//! The footer occupies the last [`FOOTER_BYTES`] of a file. It locates the sections and summarizes the
+//! contents.
 //!
 //! ```text
 //!   0  8 bytes  "TideTSM1"
-//!   8  u32      format: 1; 2 where rows have versions
-//!  12  u32      flags: 1 cold
-//!  16  u64      top level: offset 24  u32  length  28  u32  crc32c
-//!  32  u64      schema: offset    40  u32  length  44  u32  crc32c
-//!  48  i64      least time        56  i64  greatest time
+//!   8  u32      format: 1, or 2 if rows have versions
+//!  12  u32      flags (1: cold)
+//!  16  u64      top level offset  24  u32  length  28  u32  crc32c
+//!  32  u64      schema offset     40  u32  length  44  u32  crc32c
+//!  48  i64      min time          56  i64  max time
 //!  64  u32      series            68  u32  index pages
 //!  72  u64      blocks            80  u64  rows    88  u64  values
-//!  96  u64 u64  least version (hybrid clock, node)
-//! 112  u64 u64  greatest version
-//! 128  u64      bytes of the file
+//!  96  u64 u64  min version (HLC timestamp, node)
+//! 112  u64 u64  max version
+//! 128  u64      file length
 //! 136           zeros
-//! 252  u32      crc32c of the bytes before
+//! 252  u32      crc32c of the preceding bytes
 //! ```
 
 use crate::checksum;
@@ -24,11 +25,11 @@ use crate::model::Version;
 pub const FOOTER_BYTES: usize = 256;
 pub const MAGIC: &[u8; 8] = b"TideTSM1";
 const FORMAT: u32 = 1;
-/// Some of its rows have versions: columns that earlier releases would take for fields.
+/// The format of files with version columns, which older releases would mistake for fields.
 const FORMAT_VERSIONS: u32 = 2;
 const COLD: u32 = 1;
 
-/// A stretch of the file with its checksum.
+/// A byte range of the file and its checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Section {
     pub offset: u64,
@@ -36,7 +37,7 @@ pub struct Section {
     pub crc: u32,
 }
 
-/// What a file holds.
+/// A summary of a file's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FileMeta {
     pub min_time: i64,
@@ -44,17 +45,17 @@ pub struct FileMeta {
     pub series: u32,
     pub index_pages: u32,
     pub blocks: u64,
-    /// Of all series.
+    /// Total rows across all series.
     pub rows: u64,
-    /// Fields of rows.
+    /// Total non-null field values.
     pub values: u64,
     pub version_min: Version,
     pub version_max: Version,
-    /// Some rows have their versions.
+    /// True if any row has a version.
     pub has_versions: bool,
     /// Length of the file.
     pub bytes: u64,
-    /// Written with the cold encodings.
+    /// True if the file uses the cold encodings.
     pub is_cold: bool,
 }
 
@@ -101,28 +102,33 @@ impl Footer {
         bytes
     }
 
-    /// Reads the footer of a file of `length` bytes.
+    /// Decodes and validates the footer of a file that is `length` bytes long.
     pub fn from_bytes(bytes: &[u8], length: u64) -> Result<Self, DecodeError> {
-        let (mut bytes, tail) = bytes.split_at_checked(FOOTER_BYTES - 4).ok_or(DecodeError("footer"))?;
+        let (mut bytes, tail) =
+            bytes.split_at_checked(FOOTER_BYTES - 4).ok_or(DecodeError("footer: truncated"))?;
         if bytes[..8] != MAGIC[..] {
-            return Err(DecodeError("footer: not a TSM file of ours"));
+            return Err(DecodeError("footer: not a Tidemark TSM file"));
         }
-        let known = tail.try_into().map_err(|_| DecodeError("footer"))?;
+        let known = tail.try_into().map_err(|_| DecodeError("footer: invalid length"))?;
         if !checksum::is(bytes, u32::from_le_bytes(known)) {
-            return Err(DecodeError("footer: checksum"));
+            return Err(DecodeError("footer: checksum mismatch"));
         }
         let bytes = &mut bytes;
         take_bytes(bytes, 8)?;
         let format = take_u32(bytes)?;
         if ![FORMAT, FORMAT_VERSIONS].contains(&format) {
-            return Err(DecodeError("footer: a later format"));
+            return Err(DecodeError("footer: unsupported format version"));
         }
         let is_cold = take_u32(bytes)? & COLD != 0;
         let take_section = |bytes: &mut &[u8]| -> Result<Section, DecodeError> {
             let section =
                 Section { offset: take_u64(bytes)?, length: take_u32(bytes)?, crc: take_u32(bytes)? };
             let end = section.offset.checked_add(u64::from(section.length));
-            if end.is_none_or(|end| end > length) { Err(DecodeError("footer: section")) } else { Ok(section) }
+            if end.is_none_or(|end| end > length) {
+                Err(DecodeError("footer: section is out of bounds"))
+            } else {
+                Ok(section)
+            }
         };
         let (top, schema) = (take_section(bytes)?, take_section(bytes)?);
         let (min_time, max_time) = (take_u64(bytes)? as i64, take_u64(bytes)? as i64);
@@ -131,7 +137,7 @@ impl Footer {
         let version_min = (take_u64(bytes)?, take_u64(bytes)?);
         let version_max = (take_u64(bytes)?, take_u64(bytes)?);
         if take_u64(bytes)? != length {
-            return Err(DecodeError("footer: length of the file"));
+            return Err(DecodeError("footer: file length mismatch"));
         }
         let meta = FileMeta {
             min_time,

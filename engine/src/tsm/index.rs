@@ -1,28 +1,31 @@
-//! The block index: pages of about [`PAGE_BYTES`] with sorted, prefix-compressed series keys and the entries of their
-//! blocks, under a sparse top level that is all a reader keeps.
+//! The block index. Pages of about [`PAGE_BYTES`] hold sorted, prefix-compressed series keys and their block
+//! entries. A sparse top level locates the pages and is the only part that a reader keeps in memory.
 //!
-//! Pages stand among the data: each directly behind the blocks it describes, so that a writer holds one page and the top
-//! level, however many series there are. A series whose blocks do not fit a page goes on as the first series of the next.
+//! Each page directly follows the blocks that it describes, so a writer holds only one page and the top
+//! level, regardless of the number of series. A series whose entries do not fit in a page continues as the
+//! first series of the next page.
 //!
 //! ```text
 //! page
-//!   i64 base time · u64 data offset · u32 first series position · u32 series · u32 shapes at · u32 flags (1: the first
-//!   series goes on from the page before)
-//!   per series: varint bytes shared with the key before · varint suffix length · suffix · varint length of the rest
-//!               · varint blocks × 2 + has data · [varint data offset from the page's] · entries
-//!   shapes:     varint shapes · each (see block.rs)
+//!   header:     i64 base time · u64 data offset · u32 first series position · u32 series count
+//!               · u32 shapes offset · u32 flags (1: the first series continues from the previous page)
+//!   per series: varint shared prefix length · varint suffix length · suffix · varint remaining length
+//!               · varint (block count × 2 + has data) · [varint data offset, relative to the page's]
+//!               · entries
+//!   shapes:     varint count · shapes (see block.rs)
 //! entry
-//!   u8 flags (1 inline, 2 starts before the base time) · varint rows · scaled start · scaled (max time - min time)
-//!   · varint shape · inline: varint length of table and data · table · data
-//!                  · else:   varint length of table · varint length of data · table
-//! start: of a series' first block its distance from the base time, of the others from the max time of the one before
-//!
-//! On disk a page is lz4 of this when that is smaller: keys repeat each other beyond their prefixes.
+//!   u8 flags (1: inline, 2: start is negative) · varint rows · scaled start · scaled (max time - min time)
+//!   · varint shape · inline:    varint length of table and data · chunk table · data
+//!                  · otherwise: varint table length · varint data length · chunk table
+//!   start is relative to the base time for a series' first block, else to the previous block's max time
 //!
 //! top level, per page
-//!   varint shared · varint suffix length · suffix · varint page offset - end of the page before · varint length · u32 crc32c
-//!   · varint length when decompressed, 0 if it is not compressed · varint series that start in it · u8 flags (1 goes on) · i64 min time · varint (max time - min time)
+//!   varint shared prefix length · varint suffix length · suffix · varint gap after the previous page
+//!   · varint length · u32 crc32c · varint decompressed length (0: not compressed)
+//!   · varint count of series that start in the page · u8 flags (1: continues) · i64 min time
+//!   · varint (max time - min time)
 //! ```
+//! Pages are LZ4-compressed on disk if that saves space, because keys share more than their prefixes.
 
 use super::block::{BLOCK_ROWS_MAX, BlockExtent, BlockShape, GroupChunks, take_chunks};
 use crate::codec::DecodeError;
@@ -36,7 +39,7 @@ use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
-/// One read of a page is one series found; smaller pages make the top level bigger, which stays in memory.
+/// Target page size. A series lookup reads one page, but smaller pages enlarge the in-memory top level.
 pub const PAGE_BYTES: usize = 16 << 10;
 const PAGE_HEADER_BYTES: usize = 32;
 const CONTINUES: u32 = 1;
@@ -44,7 +47,7 @@ const CONTINUES: u32 = 1;
 const INLINE: u8 = 1;
 const BEFORE: u8 = 2;
 
-/// Takes the next of a run of prefix-compressed keys; `key` holds the one before.
+/// Decodes the next prefix-compressed key into `key`, which must hold the previous key.
 pub(super) fn take_key(bytes: &mut &[u8], key: &mut Vec<u8>) -> Result<(), DecodeError> {
     let shared = take_count(bytes, key.len())?;
     let length = take_length(bytes)?;
@@ -60,16 +63,16 @@ pub(super) fn put_key(out: &mut Vec<u8>, before: &[u8], key: &[u8]) {
     out.extend_from_slice(&key[shared..]);
 }
 
-/// Collects one index page.
+/// Builds one index page.
 #[derive(Debug, Default)]
 pub struct PageBuilder {
     /// Entries of finished series, without the header.
     entries: Vec<u8>,
     series: u32,
     shapes: Vec<BlockShape>,
-    /// The last finished series.
+    /// The key of the last finished series.
     key: Vec<u8>,
-    /// The series under way; `head` is a buffer.
+    /// Block entries of the current series. `head` is a scratch buffer.
     blocks: Vec<u8>,
     head: Vec<u8>,
     block_count: u64,
@@ -85,7 +88,8 @@ pub struct PageBuilder {
 }
 
 impl PageBuilder {
-    /// A page whose data starts at `data_base` of the file; `first_position` is that of its first series.
+    /// Starts a page whose block data begins at file offset `data_base` and whose first series has position
+    /// `first_position`.
     pub fn start(&mut self, data_base: u64, first_position: u32, continues: bool) {
         self.entries.clear();
         self.shapes.clear();
@@ -110,7 +114,8 @@ impl PageBuilder {
         self.entries.len() + self.blocks.len() >= PAGE_BYTES
     }
 
-    /// Adds a block of the series under way: its data stands at `offset` of the file, or comes here when it is inline.
+    /// Adds a block to the current series. Inline `data` is copied into the page. Otherwise the data must be
+    /// at file offset `offset`.
     pub fn add_block(
         &mut self,
         shape: &BlockShape,
@@ -148,7 +153,7 @@ impl PageBuilder {
         self.max_time = self.max_time.max(extent.max_time);
     }
 
-    /// Closes the series under way, if it has blocks here.
+    /// Finishes the current series. Does nothing if it has no blocks in this page.
     pub fn end_series(&mut self, key: &[u8]) {
         if self.block_count == 0 {
             return;
@@ -173,9 +178,10 @@ impl PageBuilder {
         self.data_offset = None;
     }
 
-    /// The page's bytes before compression, and its entry of the top level, which lacks all about their place.
+    /// Returns the uncompressed page and its top-level entry. The caller fills in the offset, lengths and
+    /// checksum.
     pub fn finish(&mut self) -> (Vec<u8>, TopEntry) {
-        debug_assert!(self.block_count == 0, "BUG: a page ends within a series");
+        debug_assert!(self.block_count == 0, "BUG: page finished in the middle of a series");
         let mut out = Vec::with_capacity(PAGE_HEADER_BYTES + self.entries.len() + 64);
         out.extend_from_slice(&self.base_time.unwrap_or(0).to_le_bytes());
         out.extend_from_slice(&self.data_base.to_le_bytes());
@@ -204,36 +210,37 @@ impl PageBuilder {
     }
 }
 
-/// One page as the top level knows it.
+/// The top-level entry for one index page.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TopEntry {
-    /// Of the first series.
+    /// The key of the first series.
     pub key: Vec<u8>,
     pub offset: u64,
-    /// On disk.
+    /// Length on disk.
     pub length: u32,
     pub crc: u32,
-    /// When decompressed; 0 of a page that is not compressed.
+    /// Decompressed length, or 0 if the page is not compressed.
     pub raw_length: u32,
     /// Position of the first series.
     pub first_position: u32,
-    /// Series that start in this page.
+    /// The number of series that start in this page.
     pub series: u32,
-    /// The first series goes on from the page before.
+    /// True if the first series continues from the previous page.
     pub continues: bool,
-    /// Least and greatest time of a row.
+    /// Minimum and maximum timestamp of the page's blocks.
     pub min_time: i64,
     pub max_time: i64,
 }
 
 impl TopEntry {
-    /// Bytes held in memory.
+    /// Returns the memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.key.capacity()
     }
 }
 
-/// The sparse level: one entry per page, in key order. All that stays in memory of an open file's index.
+/// The sparse top level of the index, with one entry per page in key order. It stays in memory while the file
+/// is open.
 #[derive(Debug, Default)]
 pub struct TopLevel {
     pub pages: Vec<TopEntry>,
@@ -259,9 +266,9 @@ impl TopLevel {
         }
     }
 
-    /// Reads the level; pages lie before `limit` in the file.
+    /// Decodes the top level. All pages must end at or before file offset `limit`.
     pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const BAD: DecodeError = DecodeError("top level of the index");
+        const BAD: DecodeError = DecodeError("malformed top-level index");
         let bytes = &mut bytes;
         let count = take_length(bytes)?;
         let mut pages: Vec<TopEntry> = Vec::with_capacity(count);
@@ -301,19 +308,18 @@ impl TopLevel {
         if bytes.is_empty() { Ok(Self { pages }) } else { Err(BAD) }
     }
 
-    /// The page in which the first series with a key of at least `key` starts, or the one before: a scan from there
-    /// meets it.
+    /// Returns the page at which to start scanning for the first series whose key is at least `key`. That
+    /// series starts in this page or the next.
     pub fn page_for(&self, key: &[u8]) -> usize {
         let mut at = self.pages.partition_point(|page| page.key.as_slice() <= key);
-        // The pages that start with this very key: the first of them that does not merely go on has it, else the page
-        // before them.
+        // Skip back over continuation pages of this key to the page in which the series starts.
         while at > 0 && self.pages[at - 1].key == key && self.pages[at - 1].continues {
             at -= 1;
         }
         at.saturating_sub(1)
     }
 
-    /// The page in which a series starts.
+    /// Returns the page in which the series at `position` starts.
     pub fn page_at(&self, position: u32) -> Option<usize> {
         let mut at = self.pages.partition_point(|page| page.first_position <= position);
         while at > 0 && self.pages[at - 1].continues && self.pages[at - 1].first_position == position {
@@ -324,13 +330,14 @@ impl TopLevel {
         (position - page.first_position < page.series + u32::from(page.continues)).then_some(at)
     }
 
-    /// Bytes held in memory.
+    /// Returns the memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.pages.iter().map(TopEntry::memory_bytes).sum()
     }
 }
 
-/// A page's bytes as they go to the disk: compressed if that saves an eighth. And the length to undo it, else 0.
+/// Compresses a page if that saves more than an eighth. Returns the bytes to write and the decompressed
+/// length, which is 0 if the page was not compressed.
 pub fn compress_page(bytes: Vec<u8>) -> (Vec<u8>, u32) {
     let compressed = lz4_flex::block::compress(&bytes);
     if compressed.len() < bytes.len() - bytes.len() / 8 {
@@ -340,13 +347,13 @@ pub fn compress_page(bytes: Vec<u8>) -> (Vec<u8>, u32) {
     }
 }
 
-/// The opposite of [`compress_page`].
+/// Reverses [`compress_page`].
 pub fn decompress_page(bytes: Vec<u8>, raw_length: u32) -> Result<Vec<u8>, DecodeError> {
-    const BAD: DecodeError = DecodeError("index page: compression");
+    const BAD: DecodeError = DecodeError("index page: decompression failed");
     if raw_length == 0 {
         return Ok(bytes);
     }
-    // lz4 cannot do better than 255 to 1: a bound on what a lie can make us reserve.
+    // LZ4's ratio is at most 255:1, which bounds the allocation that a corrupt length can cause.
     if raw_length as usize / 255 > bytes.len() {
         return Err(BAD);
     }
@@ -354,11 +361,11 @@ pub fn decompress_page(bytes: Vec<u8>, raw_length: u32) -> Result<Vec<u8>, Decod
     if raw.len() == raw_length as usize { Ok(raw) } else { Err(BAD) }
 }
 
-/// A page in memory: its bytes, checked, and the header.
+/// A verified, decompressed index page with its parsed header.
 #[derive(Debug)]
 pub struct IndexPage {
     pub bytes: Vec<u8>,
-    /// Where the page stands in the file, for errors.
+    /// The page's offset in the file.
     pub offset: u64,
     base_time: i64,
     data_base: u64,
@@ -376,9 +383,10 @@ impl IndexPage {
         let first_position = take_u32(&mut rest)?;
         let series = take_u32(&mut rest)?;
         let shapes_at = take_u32(&mut rest)? as usize;
-        let mut tail = bytes.get(shapes_at..).ok_or(DecodeError("index page"))?;
+        let mut tail =
+            bytes.get(shapes_at..).ok_or(DecodeError("index page: shapes offset is out of bounds"))?;
         if shapes_at < PAGE_HEADER_BYTES || data_base > offset {
-            return Err(DecodeError("index page"));
+            return Err(DecodeError("index page: invalid header"));
         }
         let mut shapes = Vec::new();
         for _ in 0..take_length(&mut tail)? {
@@ -402,23 +410,23 @@ impl IndexPage {
         self.bytes.len() + shapes + size_of::<Self>()
     }
 
-    /// Whether any of its blocks may have data outside of it.
+    /// Returns whether any of the page's blocks may be stored outside the page.
     pub fn has_data(&self) -> bool {
         self.data_base < self.offset
     }
 
-    /// Where the series stand.
+    /// Returns the offset of the first series within the page.
     pub fn series_start(&self) -> usize {
         self.entries.start
     }
 
-    /// Where they end.
+    /// Returns the offset just past the last series.
     pub fn series_end(&self) -> usize {
         self.entries.end
     }
 
-    /// Reads the series at `at`: `key` holds the one before and becomes this one's. Where its entries stand, and where
-    /// the next series does. `None` at the page's end.
+    /// Decodes the series at offset `at`, replacing the previous key in `key` with its key. Returns the byte
+    /// range of its block entries and the offset of the next series, or `None` at the end of the page.
     pub fn step(&self, at: usize, key: &mut Vec<u8>) -> Result<Option<(Range<usize>, usize)>, DecodeError> {
         if at >= self.entries.end {
             return Ok(None);
@@ -430,7 +438,7 @@ impl IndexPage {
         Ok(Some((start..start + length, start + length)))
     }
 
-    /// The entries of a series, as [`Self::step`] found them.
+    /// Appends a series' block entries to `out`, given the range that [`Self::step`] returned.
     pub fn blocks(
         self: &Rc<Self>,
         entries: Range<usize>,
@@ -439,7 +447,7 @@ impl IndexPage {
         self.each_block(entries, |block| out.push(BlockEntry { page: self.clone(), block }))
     }
 
-    /// The last entries of a series that overlap `time`: as few as have `rows` rows.
+    /// Returns the fewest trailing blocks of a series that overlap `time` and total at least `rows` rows.
     pub fn newest_blocks(
         self: &Rc<Self>,
         entries: Range<usize>,
@@ -472,7 +480,7 @@ impl IndexPage {
         entries: Range<usize>,
         mut each: impl FnMut(PlacedBlock),
     ) -> Result<(), DecodeError> {
-        const BAD: DecodeError = DecodeError("block entry");
+        const BAD: DecodeError = DecodeError("malformed block entry");
         let end = entries.end;
         let mut bytes = self.bytes.get(entries).ok_or(BAD)?;
         let head = take_varint(&mut bytes)?;
@@ -518,38 +526,38 @@ impl IndexPage {
     }
 }
 
-/// What [`IndexPage::newest_blocks`] finds.
+/// The result of [`IndexPage::newest_blocks`].
 pub struct NewestBlocks {
     /// In time order.
     pub blocks: Vec<BlockEntry>,
-    /// Where the others lie that overlap the time asked for, if there are any.
+    /// A time range that covers the older matching blocks, if any were omitted.
     pub older: Option<TimeRange>,
 }
 
-/// One block, as its entry describes it. Cheap to clone; keeps its page in memory.
+/// A block's index entry. It is cheap to clone and keeps its page in memory.
 #[derive(Debug, Clone)]
 pub struct BlockEntry {
     page: Rc<IndexPage>,
     block: PlacedBlock,
 }
 
-/// What an entry says of its block.
+/// The decoded fields of a block entry.
 #[derive(Debug, Clone, Copy)]
 pub struct PlacedBlock {
     table_at: u32,
     table_length: u32,
     shape: u32,
-    /// Rows of the block, 1 at least.
+    /// The row count, which is at least 1.
     pub rows: u32,
-    /// The data stands in the page.
+    /// True if the data is stored in the index page.
     pub is_inline: bool,
     /// Time of the first row.
     pub min_time: i64,
     /// Time of the last row.
     pub max_time: i64,
-    /// Offset of the data in the file; of an inline block nothing.
+    /// File offset of the data. Meaningless for an inline block.
     pub data_at: u64,
-    /// Bytes of the data; 0 when inline.
+    /// Length of the data in bytes, or 0 for an inline block.
     pub data_length: u64,
 }
 
@@ -562,7 +570,7 @@ impl Deref for BlockEntry {
 }
 
 impl PlacedBlock {
-    /// Whether some row may lie in the range.
+    /// Returns whether the block's time range overlaps `range`.
     pub fn overlaps(&self, range: &TimeRange) -> bool {
         self.min_time < range.end && self.max_time >= range.start
     }
@@ -582,24 +590,24 @@ impl BlockEntry {
         }
     }
 
-    /// Where the entry's page stands in the file, for errors.
+    /// Returns the file offset of the entry's index page, for error messages.
     pub fn page_offset(&self) -> u64 {
         self.page.offset
     }
 
-    /// The chunk table, and behind it the data of an inline block.
+    /// Returns the encoded chunk table, followed by the data if the block is inline.
     pub(super) fn table_bytes(&self) -> &[u8] {
         let start = self.table_at as usize;
         &self.page.bytes[start..start + self.table_length as usize]
     }
 
-    /// The chunk table, and the data of an inline block.
+    /// Decodes the chunk table. Also returns the data if the block is inline.
     pub fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
         let mut bytes = self.table_bytes();
         let (groups, length) = take_chunks(self.shape(), self.extent(), &mut bytes)?;
         let want = if self.is_inline { bytes.len() as u64 } else { self.data_length };
         if length as u64 != want || (!self.is_inline && !bytes.is_empty()) {
-            return Err(DecodeError("chunk table"));
+            return Err(DecodeError("chunk table does not match the block length"));
         }
         Ok((groups, bytes))
     }

@@ -1,7 +1,7 @@
-//! Which series of a measurement a file has, in a few bytes: files of one shard mostly have the same ones, and of those
-//! with equal sets only one has to be walked.
+//! Fingerprints the series of a measurement in a file. The files of a shard usually have the same series, and
+//! among files with equal fingerprints only one has to be scanned.
 //!
-//! Keys are digested under two secrets of the process, so that nobody can name series that pass for others.
+//! Keys are hashed with two random per-process seeds, so a client cannot craft colliding series.
 
 use std::cell::RefCell;
 use std::collections::hash_map::{DefaultHasher, RandomState};
@@ -10,26 +10,26 @@ use std::sync::LazyLock;
 
 static SECRETS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
 
-/// Measurements of a file whose sets are kept.
+/// Maximum number of fingerprints cached per file.
 const KEPT_MAX: usize = 16;
 
-/// The series of one measurement in one file, which stand there one after the other.
+/// A fingerprint of one measurement's series, which are contiguous in the file.
 #[derive(Debug, Clone, Copy)]
 pub struct KeySet {
     digest: [u64; 2],
-    /// Position of the first one.
+    /// Position of the first series.
     pub first: u32,
     count: u32,
 }
 
 impl KeySet {
-    /// Whether the other file has the same series, in the same order.
+    /// Returns whether both sets have the same series in the same order.
     pub fn equals(&self, other: &Self) -> bool {
         self.count == other.count && self.digest == other.digest
     }
 }
 
-/// A [`KeySet`] in the making: all series of the measurement pass by.
+/// Builds a [`KeySet`] from all series of a measurement, in order.
 pub struct KeySetWalk {
     hashers: [DefaultHasher; 2],
     first: u32,
@@ -58,7 +58,8 @@ impl KeySetWalk {
         self.hashers.iter_mut().for_each(|hasher| key.hash(hasher));
     }
 
-    /// `None` where another measurement's series stand between: `m!` between `m` and `m,a=1`.
+    /// Returns `None` if there are no series or they are not contiguous. For example, `m!` sorts between `m`
+    /// and `m,a=1`.
     pub fn finish(self) -> Option<KeySet> {
         let Self { hashers, first, count, has_gap } = self;
         (count > 0 && !has_gap).then(|| KeySet {
@@ -69,7 +70,7 @@ impl KeySetWalk {
     }
 }
 
-/// The sets of a file that are known.
+/// The cached fingerprints of a file, by measurement.
 #[derive(Default)]
 pub(super) struct KeySets(RefCell<Vec<(Vec<u8>, KeySet)>>);
 
@@ -93,7 +94,7 @@ mod tests {
     fn set(first: u32, keys: &[&str]) -> KeySet {
         let mut walk = KeySetWalk::default();
         (first..).zip(keys).for_each(|(position, key)| walk.pass(position, key.as_bytes()));
-        walk.finish().expect("series without a gap")
+        walk.finish().expect("contiguous series")
     }
 
     #[test]
@@ -103,7 +104,7 @@ mod tests {
         assert!(!set(0, &["m,a=1", "m,a=2"]).equals(&set(0, &["m,a=1"])));
         assert!(
             !set(0, &["m,a=12", "m,a=3"]).equals(&set(0, &["m,a=1", "2m,a=3"])),
-            "keys end where they end"
+            "key boundaries must affect the fingerprint"
         );
     }
 

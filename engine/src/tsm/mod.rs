@@ -1,42 +1,52 @@
-//! TSM files: immutable, columnar, sorted by series key and time, each carrying its own index. Drawn in
-//! docs/formats/tsm.md.
+//! TSM files are immutable, columnar, sorted by series key and time, and contain their own index. The format
+//! is specified in `docs/formats/tsm.md`.
 //!
 //! ```text
-//! "TideTSM1" · (data of some blocks · index page about them)… · tag pages · schema · top level · zeros · footer
+//! "TideTSM1" · (block data · index page)… · tag pages · schema · top level · zeros · footer
 //! ```
-//! A chain of checksums covers every byte that is read: the footer has its own and those of top level and schema, the
-//! top level those of the index pages, a page those of the chunks, the schema those of the tag pages.
+//! A chain of checksums covers every byte that is read. The footer holds its own checksum and those of the
+//! top level and the schema. The top level holds the checksums of the index pages, each index page those of
+//! its chunks, and the schema those of the tag pages.
 //!
 //! # Writing
 //!
 //! ```ignore
 //! let mut writer = TsmWriter::create(&disk, "data/7/12/000000001.tsm", Temperature::Hot).await?;
-//! writer.begin_series(b"cpu,host=a")?;                            // strictly ascending canonical keys
-//! let usage = writer.field(b"usage", FieldType::Float);           // the same for all series of the measurement
-//! writer.write_rows(&times, &[(usage, &column)]).await?;          // any number of rows, strictly ascending times
-//! writer.copy_block(&reader, &block).await?;                      // or whole blocks of another file
-//! let meta: Option<FileMeta> = writer.finish(version_min, version_max).await?; // durable and named; None if empty
+//! writer.begin_series(b"cpu,host=a")?;                   // canonical keys, strictly ascending
+//! let usage = writer.field(b"usage", FieldType::Float);  // one ID for all series of the measurement
+//! writer.write_rows(&times, &[(usage, &column)]).await?; // any number of rows, strictly ascending times
+//! writer.copy_block(&reader, &block).await?;             // or copy a block from another file
+//! let meta = writer.finish(version_min, version_max).await?; // syncs and renames; None if empty
 //! ```
 //!
 //! # Reading
 //!
 //! ```ignore
-//! let reader = TsmReader::open(&disk, path, cache).await?;        // footer and top level; a handle, cheap to clone
-//! let mut cursor = reader.cursor(from_key);                       // SeriesEntry { key, position, blocks } in key order
+//! let reader = TsmReader::open(&disk, path, cache).await?; // reads the footer and the top level
+//!
+//! Iterate over series in key order, or look them up.
+//! let mut cursor = reader.cursor(from_key);
 //! while let Some(series) = cursor.next().await? { … }
-//! reader.find(key, time).await?; reader.series_at(position, time).await?; reader.keys_at(&positions).await?;
-//! block.rows, block.min_time, block.max_time, block.overlaps(&range);
-//! reader.summaries(&block)?;                                      // per column: count, statistics; no read
-//! reader.read_block(&block, Wanted::Fields(&fields)).await?;      // BlockRows { times, columns: Vec<(FieldId, Column)> }
-//! reader.read_blocks(&blocks, Wanted::All).await?;                // the first few of neighbouring blocks in one read
-//! let schema = reader.schema().await?;                            // measurement_names(), fields_of(m), tag_keys_of(m)
-//! reader.measurement_positions(m).await?; reader.tag_positions(m, key, value).await?;
-//! let mut values = reader.tag_values(m, key).await?;              // of a tag key, ascending
+//! reader.find(key, time).await?;
+//! reader.series_at(position, time).await?;
+//! reader.keys_at(&positions).await?;
+//!
+//! Read blocks.
+//! reader.summaries(&block)?;                               // column counts and statistics, without I/O
+//! reader.read_block(&block, ColumnSelection::Fields(&fields)).await?;
+//! reader.read_blocks(&blocks, ColumnSelection::All).await?; // as many blocks as fit in one read
+//!
+//! Query the schema and the tag index.
+//! let schema = reader.schema().await?;
+//! reader.measurement_positions(measurement).await?;
+//! reader.tag_positions(measurement, key, value).await?;
+//! let mut values = reader.tag_values(measurement, key).await?;
 //! while let Some(value) = values.next().await? { values.positions(&mut positions)?; }
+//!
 //! reader.verify().await?;
 //! ```
-//! Names of measurements, tags and fields are unescaped everywhere but in keys. Damage is
-//! [`Error::Corrupted`](crate::Error::Corrupted) with file, offset and what.
+//! Measurement, tag and field names are unescaped everywhere except in series keys. Corruption is reported as
+//! [`Error::Corrupted`](crate::Error::Corrupted), with the file, offset and a description.
 
 pub mod block;
 pub mod block_cache;
@@ -69,9 +79,9 @@ pub use statistics::{Extent, Statistics, sum_of_floats};
 use tags::KEY_PREFIX_BYTES;
 pub use writer::TsmWriter;
 
-/// The number of a field (measurement, name and type) in one file.
+/// Identifies a field (measurement, name and type) within one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FieldId(pub u32);
 
-/// What the name of a file ends with while it is written. A start removes such files.
+/// The suffix of a file that is still being written. Such files are removed at startup.
 pub const TEMPORARY_SUFFIX: &str = ".tmp";

@@ -1,5 +1,5 @@
-//! Descriptors of the files a core reads: there may be fewer of them than files. One that was not read for the longest time is
-//! closed for the next one, and opened again when it is needed; whoever reads the file notices nothing.
+//! Limits the number of file descriptors that a core uses for TSM files. At the limit, a file that has not
+//! been read recently is closed, and it is transparently reopened on its next read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -8,22 +8,22 @@ use std::rc::{Rc, Weak};
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::Result;
 
-/// The files of a core that are open now. One per core.
+/// A core's currently open files.
 #[derive(Default)]
 pub struct OpenFiles {
-    /// `None`: any number.
+    /// `None` means unlimited.
     max: Cell<Option<usize>>,
-    /// Those opened first come first, unless they were read since somebody looked.
+    /// The eviction queue, oldest first. A file that was read since the last sweep moves to the back.
     open: RefCell<VecDeque<Weak<dyn Closing>>>,
 }
 
-/// A file on whatever disk, as far as closing it goes.
+/// A file that can be closed, independent of its `Disk` type.
 trait Closing {
-    /// Closes it, unless it was read since the last time; whether it is closed.
+    /// Closes the file unless it is being read or was read since the last call. Returns whether it is closed.
     fn close_if_idle(&self) -> bool;
 }
 
-/// A file that is read now and then.
+/// A read-only file whose descriptor may be closed and reopened between reads.
 pub(super) struct OpenFile<D: Disk> {
     disk: D,
     path: String,
@@ -55,12 +55,12 @@ impl std::fmt::Debug for OpenFiles {
 }
 
 impl OpenFiles {
-    /// From now on no more than so many are open, but for those being read.
+    /// Sets the limit on open files. Files with a read in progress may exceed it.
     pub fn set_max(&self, max: usize) {
         self.max.set(Some(max.max(1)));
     }
 
-    /// Files that are open, or were when they were let go of.
+    /// Returns the number of open files, including dropped ones that are still in the queue.
     pub fn count(&self) -> usize {
         self.open.borrow().len()
     }
@@ -69,7 +69,7 @@ impl OpenFiles {
         let Some(max) = self.max.get() else { return };
         let mut open = self.open.borrow_mut();
         open.push_back(file);
-        // A second look finds those idle that were read before the first.
+        // Two passes are needed, because the first may only clear the `is_used` flags.
         for _ in 0..2 * open.len() {
             if open.len() <= max {
                 return;
@@ -91,7 +91,8 @@ impl<D: Disk> OpenFile<D> {
         Ok(file)
     }
 
-    /// Two who ask at once may both open it; one of the two is kept.
+    /// Returns the descriptor, reopening the file if necessary. Concurrent callers may each open it, but only
+    /// the first descriptor is retained.
     async fn file(&self) -> Result<Rc<D::File>> {
         self.handle.is_used.set(true);
         if let Some(file) = &*self.handle.file.borrow() {
@@ -155,7 +156,7 @@ mod tests {
             for file in &files {
                 file.length().await.expect("opens");
             }
-            assert!(files[7].handle.file.borrow().is_some(), "it is being read");
+            assert!(files[7].handle.file.borrow().is_some(), "a file that is being read must stay open");
             drop(reading);
         });
     }

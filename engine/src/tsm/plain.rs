@@ -1,8 +1,9 @@
-//! Small blocks that live in their index page, read straight from it: of a shard with millions of series of a few rows each
-//! nearly every block is one, and a merge handles each of them once.
+//! Decodes small inline blocks directly from their index page. In a shard with millions of short series
+//! nearly every block is inline, and a compaction processes each of them.
 //!
-//! *Plain* is a block of one group without missing values and without statistics: its chunk table is one length per
-//! column (see block.rs), and its rows can be put behind those of another block without building anything in between.
+//! A *plain* block is an inline block with one group, no nulls and no statistics. Its chunk table is just one
+//! length per chunk (see `block.rs`), so its rows can be appended to existing columns without intermediate
+//! allocations.
 
 use super::block::{ColumnShape, STATISTICS_ROWS_MIN};
 use super::index::BlockEntry;
@@ -10,7 +11,7 @@ use crate::codec::varint::{take_bytes, take_count};
 use crate::codec::{DecodeError, append_column, timestamp};
 use crate::model::Column;
 
-/// See the head of this file.
+/// An inline block with one group, no nulls and no statistics.
 #[derive(Debug, Clone, Copy)]
 pub struct PlainBlock<'a> {
     pub columns: &'a [ColumnShape],
@@ -18,7 +19,7 @@ pub struct PlainBlock<'a> {
 }
 
 impl BlockEntry {
-    /// The block, if it is plain.
+    /// Returns the block as a [`PlainBlock`] if it qualifies.
     pub fn plain(&self) -> Option<PlainBlock<'_>> {
         let [columns] = self.shape().groups.as_slice() else { return None };
         let is_plain = self.is_inline
@@ -29,7 +30,8 @@ impl BlockEntry {
 }
 
 impl PlainBlock<'_> {
-    /// Appends its rows: to `times`, and to one column for each of [`Self::columns`], of its type.
+    /// Appends the block's rows to `times` and `columns`, which must match [`Self::columns`] in order and
+    /// type.
     pub fn append_to<'c>(
         &self,
         times: &mut Vec<i64>,
@@ -50,6 +52,6 @@ impl PlainBlock<'_> {
             let bytes = take_bytes(&mut data, length)?;
             append_column(bytes, rows, shape.field_type, &mut column.data)?;
         }
-        if data.is_empty() { Ok(()) } else { Err(DecodeError("chunk table")) }
+        if data.is_empty() { Ok(()) } else { Err(DecodeError("chunk table does not match the block length")) }
     }
 }

@@ -1,5 +1,5 @@
-//! Reads one TSM file. Opening reads the footer and the top level; everything else is read when asked for, checked against
-//! its checksum, and kept in the core's block cache.
+//! Reads a TSM file. Opening it reads only the footer and the top level. Everything else is read on demand,
+//! verified against its checksum, and stored in the core's block cache.
 
 mod blocks;
 mod cursor;
@@ -30,14 +30,14 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
-/// Read with the footer, in the hope that the top level lies in it.
+/// Bytes read from the end of a file when opening it. This usually includes the top level.
 const TAIL_BYTES: u64 = 16 << 10;
-/// Index pages are read together up to this size, when hardly anything stands between them.
+/// Index pages separated by small gaps are fetched in a single read of up to this size.
 const PAGES_BYTES_MAX: u64 = 128 << 10;
 const PAGE_GAP_BYTES_MAX: u64 = 4 << 10;
 
-/// An open file: a handle, cheap to clone. The file closes when the last clone goes, and while it is idle where
-/// too many are open.
+/// A handle to an open TSM file. Cheap to clone. The descriptor is closed when the last clone is dropped, or
+/// temporarily if too many files are open.
 pub struct TsmReader<D: Disk> {
     inner: Rc<Inner<D>>,
 }
@@ -68,35 +68,36 @@ impl<D: Disk> Drop for Inner<D> {
 /// One series of a file.
 #[derive(Debug, Clone, Default)]
 pub struct SeriesEntry {
-    /// Canonical.
+    /// The canonical series key.
     pub key: Vec<u8>,
-    /// In this file, in key order from 0.
+    /// The zero-based index of the series in this file, in key order.
     pub position: u32,
     /// In time order, without overlaps.
     pub blocks: Vec<BlockEntry>,
 }
 
-/// The blocks of a series as they stand in index pages. Cheap to clone; keeps a page or two in memory.
+/// A series' block entries, still encoded in their index pages. It is cheap to clone and keeps up to two
+/// pages in memory.
 #[derive(Debug, Clone)]
 pub struct UnlistedBlocks {
     page: Rc<IndexPage>,
     entries: Range<usize>,
-    /// Where they go on in other pages.
+    /// Set if the entries continue in later pages.
     rest: Option<Rc<RestOfBlocks>>,
 }
 
-/// The blocks of a series behind those in the page in which it starts.
+/// The block entries of a series that follow the page in which it starts.
 #[derive(Debug)]
 struct RestOfBlocks {
-    /// Numbers of pages with nothing but blocks of this series.
+    /// Indexes of the intermediate pages, which contain only this series.
     between: Range<usize>,
-    /// The page they end in.
+    /// The page in which the series ends.
     page: Rc<IndexPage>,
     entries: Range<usize>,
 }
 
 impl UnlistedBlocks {
-    /// Bytes held: of a page that series share, a part.
+    /// Returns the memory usage in bytes. A page's size is divided evenly among its series.
     pub fn bytes(&self) -> usize {
         let part_of = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
         let rest = self.rest.as_ref().map_or(0, |rest| size_of::<RestOfBlocks>() + part_of(&rest.page));
@@ -104,23 +105,24 @@ impl UnlistedBlocks {
     }
 }
 
-/// A column of a block, without its values.
+/// The metadata of one column of a block.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ColumnSummary {
     pub field: FieldId,
     pub field_type: FieldType,
-    /// Rows with a value.
+    /// The number of non-null values.
     pub count: u64,
-    /// `None` for strings, for small blocks, and where there are NaNs.
+    /// `None` for strings, small blocks, and columns that contain NaN.
     pub statistics: Option<Statistics>,
 }
 
-/// Which columns of a block are wanted.
+/// Selects the columns to read from a block.
 #[derive(Debug, Clone, Copy)]
 pub enum Wanted<'a> {
-    /// All, for merging: what is read is not kept in the cache.
+    /// All columns. Intended for compaction, so the data is not added to the block cache.
     All,
-    /// These, ascending. Columns come in the block's order; one that the block does not have is missing.
+    /// The given fields, which must be in ascending order. Columns are returned in block order, and fields
+    /// that the block does not contain are omitted.
     Fields(&'a [FieldId]),
 }
 
@@ -133,30 +135,31 @@ impl Wanted<'_> {
     }
 }
 
-/// Positions as they stand in a tag page.
+/// An encoded posting list from a tag page.
 struct EncodedPositions<'a> {
     bytes: &'a [u8],
     series: u32,
 }
 
 impl EncodedPositions<'_> {
-    /// Appends the positions, ascending.
+    /// Appends the positions to `out` in ascending order.
     fn decode(&self, out: &mut Positions) -> Result<(), DecodeError> {
         let mut bytes = self.bytes;
         postings::decode(&mut bytes, self.series, out)?;
-        if bytes.is_empty() { Ok(()) } else { Err(DecodeError("positions")) }
+        if bytes.is_empty() { Ok(()) } else { Err(DecodeError("trailing bytes after a posting list")) }
     }
 }
 
 impl<D: Disk> TsmReader<D> {
-    /// Closes the file if this is the last handle, and waits for that. A dropped handle closes some time later.
+    /// Closes the file and waits for completion if this is the last handle. Dropping a handle closes the file
+    /// asynchronously instead.
     pub(crate) async fn close(self) {
         if Rc::strong_count(&self.inner) == 1 {
             self.inner.file.close().await;
         }
     }
 
-    /// Opens a file: one read, two when its top level is big.
+    /// Opens a file. This takes one read, or two if the top level is large.
     pub async fn open(disk: &D, path: &str, cache: Rc<BlockCache>) -> Result<Self> {
         let file = OpenFile::open(disk, path, cache.open_files()).await?;
         let corrupted = |offset, what: DecodeError| {
@@ -179,7 +182,7 @@ impl<D: Disk> TsmReader<D> {
             &read
         };
         if top.len() != section.length as usize || !checksum::is(top, section.crc) {
-            return Err(corrupted(section.offset, DecodeError("top level of the index: checksum")));
+            return Err(corrupted(section.offset, DecodeError("top-level index: checksum mismatch")));
         }
         let top = TopLevel::take(top, length).map_err(|what| corrupted(section.offset, what))?;
         let cache_file = cache.open_file(path);
@@ -196,17 +199,17 @@ impl<D: Disk> TsmReader<D> {
         &self.inner.footer.meta
     }
 
-    /// Bytes that stay in memory while the file is open, but for the schema once it was asked for.
+    /// Returns the memory that the open file uses, excluding the lazily loaded schema.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Inner<D>>() + self.inner.path.len() + self.inner.top.memory_bytes()
     }
 
-    /// Index pages; a step of a scrub is one of them.
+    /// Returns the number of index pages. A scrub verifies one page per step.
     pub fn page_count(&self) -> usize {
         self.inner.top.pages.len()
     }
 
-    /// The error for damage in this file.
+    /// Records the file as corrupt and returns the corresponding error.
     pub fn corrupted(&self, offset: u64, what: &str) -> Error {
         self.inner.cache.note_damage(&self.inner.path);
         Error::Corrupted { file: self.inner.path.clone(), offset, what: what.to_owned() }
@@ -219,7 +222,7 @@ impl<D: Disk> TsmReader<D> {
     async fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
         let bytes = self.inner.file.read_at(offset, length).await?;
         if bytes.len() != length {
-            return Err(self.corrupted(offset, "the file is shorter than its footer says"));
+            return Err(self.corrupted(offset, "file is shorter than its footer indicates"));
         }
         Ok(bytes)
     }
@@ -227,12 +230,12 @@ impl<D: Disk> TsmReader<D> {
     async fn read_checked(&self, offset: u64, length: u32, crc: u32, what: &str) -> Result<Vec<u8>> {
         let bytes = self.read(offset, length as usize).await?;
         if !checksum::is(&bytes, crc) {
-            return Err(self.corrupted(offset, &format!("{what}: checksum")));
+            return Err(self.corrupted(offset, &format!("{what}: checksum mismatch")));
         }
         Ok(bytes)
     }
 
-    // ---- series -------------------------------------------------------------------------------------------------
+    // ---- series ----
 
     async fn page(&self, at: usize) -> Result<Rc<IndexPage>> {
         let inner = &*self.inner;
@@ -251,7 +254,7 @@ impl<D: Disk> TsmReader<D> {
         self.check_page(at, bytes)
     }
 
-    /// The page at `at` and those after it that follow it closely, read at once.
+    /// Reads the page at index `at` and the pages that closely follow it, in a single read.
     async fn read_pages(&self, at: usize) -> Result<VecDeque<Rc<IndexPage>>> {
         let pages = &self.inner.top.pages;
         let start = pages[at].offset;
@@ -273,24 +276,24 @@ impl<D: Disk> TsmReader<D> {
         Ok(read)
     }
 
-    /// An index page out of its bytes as they stand in the file.
+    /// Verifies, decompresses and parses an index page.
     fn check_page(&self, at: usize, bytes: Vec<u8>) -> Result<Rc<IndexPage>> {
         let entry = &self.inner.top.pages[at];
         if !checksum::is(&bytes, entry.crc) {
-            return Err(self.corrupted(entry.offset, "index page: checksum"));
+            return Err(self.corrupted(entry.offset, "index page: checksum mismatch"));
         }
         let bytes = self.damaged(entry.offset, decompress_page(bytes, entry.raw_length))?;
         let page = self.damaged(entry.offset, IndexPage::new(bytes, entry.offset))?;
         if page.first_position != entry.first_position
             || page.series != entry.series + u32::from(entry.continues)
         {
-            return Err(self.corrupted(entry.offset, "index page: another page's place"));
+            return Err(self.corrupted(entry.offset, "index page: header does not match the top level"));
         }
         Ok(Rc::new(page))
     }
 
-    /// The blocks, as [`SeriesCursor::next`] lists them; those in pages outside of `time` are left out, others are not
-    /// filtered.
+    /// Decodes a series' block entries. Intermediate pages outside `time` are skipped, but individual blocks
+    /// are not filtered.
     pub async fn list(&self, unlisted: &UnlistedBlocks, time: TimeRange) -> Result<Vec<BlockEntry>> {
         let mut blocks = Vec::new();
         let UnlistedBlocks { page, entries, rest } = unlisted;
@@ -305,7 +308,7 @@ impl<D: Disk> TsmReader<D> {
             let mut key = Vec::new();
             let step = self.damaged(page.offset, page.step(page.series_start(), &mut key))?;
             let Some((entries, _)) = step.filter(|_| key == entry.key) else {
-                return Err(self.corrupted(page.offset, "index page: another series goes on here"));
+                return Err(self.corrupted(page.offset, "index page: continuation key mismatch"));
             };
             self.damaged(page.offset, page.blocks(entries, &mut blocks))?;
         }
@@ -313,7 +316,8 @@ impl<D: Disk> TsmReader<D> {
         Ok(blocks)
     }
 
-    /// The last of the blocks that overlap `time`: as few as have `rows` rows, or not many more.
+    /// Returns the newest blocks that overlap `time`, enough to total `rows` rows. It may return more blocks
+    /// than necessary.
     pub async fn list_newest(
         &self,
         unlisted: &UnlistedBlocks,
@@ -330,24 +334,24 @@ impl<D: Disk> TsmReader<D> {
         if found < rows || newest.blocks.is_empty() {
             return Ok(NewestBlocks { blocks: self.list(unlisted, time).await?, older: None });
         }
-        // Behind the blocks in all pages before come those found.
+        // The blocks in all earlier pages are older than the ones found.
         let start = self.inner.top.pages[rest.between.start - 1].min_time;
         let end = newest.older.map_or(newest.blocks[0].min_time, |older| older.end);
         let older = TimeRange::new(start, end);
         Ok(NewestBlocks { blocks: newest.blocks, older: older.overlaps(&time).then_some(older) })
     }
 
-    /// Which series of a measurement there are, when somebody has walked them all before.
+    /// Returns the fingerprint of a measurement's series, if an earlier scan cached it.
     pub fn key_set(&self, measurement: &[u8]) -> Option<KeySet> {
         self.inner.key_sets.get(measurement)
     }
 
-    /// Keeps what a walk over all series of a measurement has found.
+    /// Caches the fingerprint computed by a scan over all series of a measurement.
     pub fn keep_key_set(&self, measurement: &[u8], set: KeySet) {
         self.inner.key_sets.keep(measurement, set);
     }
 
-    /// The keys of ascending positions, each page read once.
+    /// Returns the series keys at `positions`, which must be ascending. Reads each page once.
     pub async fn keys_at(&self, positions: &[u32]) -> Result<Vec<Vec<u8>>> {
         let mut keys = Vec::with_capacity(positions.len());
         let mut rest = positions;
@@ -369,15 +373,15 @@ impl<D: Disk> TsmReader<D> {
                 at = next;
             }
             if rest.len() == before {
-                return Err(self.corrupted(page.offset, "index page: fewer series than its header says"));
+                return Err(self.corrupted(page.offset, "index page: fewer series than in the header"));
             }
         }
         Ok(keys)
     }
 
-    // ---- schema and tags ----------------------------------------------------------------------------------------
+    // ---- schema and tags ----
 
-    /// Measurements, fields and tag keys; read once, then kept.
+    /// Returns the file's measurements, fields and tag keys. The schema is read once and then cached.
     pub async fn schema(&self) -> Result<Rc<Schema>> {
         if let Some(schema) = self.inner.schema.get() {
             return Ok(schema.clone());
@@ -385,7 +389,7 @@ impl<D: Disk> TsmReader<D> {
         let section = self.inner.footer.schema;
         let bytes = self.read_checked(section.offset, section.length, section.crc, "schema").await?;
         let schema = Rc::new(self.damaged(section.offset, Schema::take(&bytes, section.offset))?);
-        // Another task may have been faster; one of the two stays.
+        // Another task may have loaded the schema first, in which case its copy is retained.
         let _ = self.inner.schema.set(schema.clone());
         Ok(schema)
     }
@@ -402,7 +406,8 @@ impl<D: Disk> TsmReader<D> {
         Ok(page)
     }
 
-    /// The tag page at `at` and those that follow it, as many as one read gives; past the block cache.
+    /// Reads and verifies as many tag pages as fit in one read, starting at index `at`. Bypasses the block
+    /// cache.
     pub(super) async fn read_tag_pages(&self, schema: &Schema, at: usize) -> Result<Vec<Vec<u8>>> {
         let start = schema.tag_pages[at].offset;
         let mut end = start;
@@ -419,7 +424,7 @@ impl<D: Disk> TsmReader<D> {
         for page in pages {
             let (bytes, behind) = rest.split_at(page.length as usize);
             if !checksum::is(bytes, page.crc) {
-                return Err(self.corrupted(page.offset, "tag page: checksum"));
+                return Err(self.corrupted(page.offset, "tag page: checksum mismatch"));
             }
             read.push(bytes.to_vec());
             rest = behind;
@@ -427,8 +432,8 @@ impl<D: Disk> TsmReader<D> {
         Ok(read)
     }
 
-    /// Calls `visit` with each key of the tag page at `at`, whose bytes are `page`, and its positions; the sum of what it
-    /// answers.
+    /// Calls `visit` with each key and posting list in `page`, the tag page at index `at`. Returns the sum of
+    /// the values that `visit` returns.
     pub(super) fn visit_postings(
         &self,
         schema: &Schema,
@@ -451,14 +456,14 @@ impl<D: Disk> TsmReader<D> {
         Ok(sum)
     }
 
-    /// Positions of all series of a measurement.
+    /// Returns the positions of all series of a measurement.
     pub async fn measurement_positions(&self, measurement: &[u8]) -> Result<Positions> {
         let schema = self.schema().await?;
         let Some(number) = schema.measurement(measurement) else { return Ok(Vec::new()) };
         self.positions_of(&schema, &key_prefix(number, None)).await
     }
 
-    /// Positions of the series that have exactly this tag value.
+    /// Returns the positions of the series that have exactly this tag value.
     pub async fn tag_positions(&self, measurement: &[u8], key: &[u8], value: &[u8]) -> Result<Positions> {
         let schema = self.schema().await?;
         let Some(prefix) = tag_prefix(&schema, measurement, key) else { return Ok(Vec::new()) };
@@ -478,10 +483,10 @@ impl<D: Disk> TsmReader<D> {
         Ok(positions)
     }
 
-    // ---- verification -------------------------------------------------------------------------------------------
+    // ---- verification ----
 
-    /// Reads and checks one index page and all blocks it describes; nothing is taken from the cache or kept in it. The
-    /// bytes that were read.
+    /// Verifies one index page and all of its blocks, bypassing the block cache. Returns the number of bytes
+    /// read.
     pub async fn verify_page(&self, at: usize, pace: &Pace) -> Result<u64> {
         let page = self.read_page(at).await?;
         let mut read = page.bytes.len() as u64;
@@ -492,7 +497,7 @@ impl<D: Disk> TsmReader<D> {
             series += 1;
         }
         if series != page.series {
-            return Err(self.corrupted(page.offset, "index page: number of series"));
+            return Err(self.corrupted(page.offset, "index page: series count mismatch"));
         }
         let mut rest = blocks.as_slice();
         while let Some(first) = rest.first() {
@@ -514,10 +519,10 @@ impl<D: Disk> TsmReader<D> {
         Ok(read)
     }
 
-    /// Reads and checks all that does not belong to an index page: the head, the schema and the tag pages.
+    /// Verifies the header, the schema and the tag pages. Returns the number of bytes read.
     pub async fn verify_sections(&self) -> Result<u64> {
         if self.read(0, MAGIC.len()).await? != MAGIC {
-            return Err(self.corrupted(0, "head: not a TSM file of ours"));
+            return Err(self.corrupted(0, "header: not a Tidemark TSM file"));
         }
         let section = self.inner.footer.schema;
         let bytes = self.read_checked(section.offset, section.length, section.crc, "schema").await?;
@@ -537,7 +542,7 @@ impl<D: Disk> TsmReader<D> {
         Ok(read)
     }
 
-    /// Checks everything at once. Long; see scrub.rs for steps.
+    /// Verifies the whole file, which can take a long time. See `scrub.rs` for incremental verification.
     pub async fn verify(&self) -> Result<()> {
         self.verify_sections().await?;
         for at in 0..self.page_count() {

@@ -1,12 +1,14 @@
-//! The measurements of a file, their tag keys and fields, and the directory of the tag pages. Read when first asked for.
+//! The schema section lists a file's measurements, tag keys and fields, and the directory of its tag pages.
+//! It is read on first use.
 //!
 //! ```text
-//! varint measurements · each: varint length, name · varint tag keys · each: varint length, name
-//! varint fields       · each: varint measurement · u8 type · varint length, name
-//! tag pages           · varint pages · each: varint shared · varint suffix length · suffix (first key) · u64 offset
-//!                       · u32 length · u32 crc32c
+//! varint measurement count · each: varint length, name · varint tag key count · each: varint length, name
+//! varint field count       · each: varint measurement · u8 type · varint length, name
+//! varint tag page count    · each: varint shared prefix length · varint suffix length
+//!                                  · suffix of first key · u64 offset · u32 length · u32 crc32c
 //! ```
-//! A field's number is its place in this list, in order of first use: names stand here once.
+//! Fields are listed in order of first use, and a field's ID is its index in the list. Each field name is
+//! therefore stored only once.
 
 use super::FieldId;
 use super::index::{put_key, take_key};
@@ -22,20 +24,20 @@ use std::cell::OnceCell;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MeasurementEntry {
     pub name: Vec<u8>,
-    /// In order of first use; the number of a key in the tag pages is its place plus 1.
+    /// In order of first use. Tag pages identify a key by its index plus 1.
     pub tag_keys: Vec<Vec<u8>>,
 }
 
 /// One field of one measurement of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldEntry {
-    /// Place in [`Schema::measurements`].
+    /// Index into [`Schema::measurements`].
     pub measurement: u32,
     pub name: Vec<u8>,
     pub field_type: FieldType,
 }
 
-/// A page of tag values: see tags.rs.
+/// The directory entry of a tag page. See `tags.rs` for the page format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TagPageEntry {
     pub first_key: Vec<u8>,
@@ -53,25 +55,25 @@ pub struct Schema {
     by_measurement: ByMeasurement,
 }
 
-/// Numbers of the fields, those of a measurement side by side. Made when it is first asked for: by then all fields are there.
+/// Field IDs sorted by measurement. Built on first use, which must come after all fields have been added.
 #[derive(Debug, Default)]
 struct ByMeasurement(OnceCell<Vec<u32>>);
 
 impl PartialEq for ByMeasurement {
-    /// It follows from the fields.
+    /// Returns true, because this index is derived from the fields.
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
 impl Schema {
-    /// The measurements of another file under their numbers there, tag keys too; no fields and no pages.
+    /// Creates a schema with the same measurements, tag keys and IDs as `other`, but no fields or tag pages.
     pub fn with_measurements_of(other: &Self) -> Self {
         let (measurements, by_name) = (other.measurements.clone(), other.by_name.clone());
         Self { measurements, by_name, ..Self::default() }
     }
 
-    /// The number of a measurement, taken when it is new.
+    /// Returns the ID of a measurement, adding it if it is new.
     pub fn add_measurement(&mut self, name: &[u8]) -> u32 {
         if let Some(&number) = self.by_name.get(name) {
             return number;
@@ -86,27 +88,27 @@ impl Schema {
         self.by_name.get(name).copied()
     }
 
-    /// Whether a key of a tag page is of a measurement and a tag key that are here.
+    /// Returns whether the schema contains the measurement and tag key that `key` refers to.
     pub fn has(&self, key: &TagKey<'_>) -> bool {
         let entry = self.measurements.get(key.measurement as usize);
         entry.is_some_and(|entry| key.tag_key.is_none_or(|at| usize::from(at) < entry.tag_keys.len()))
     }
 
-    /// Sorted names.
+    /// Returns the measurement names in sorted order.
     pub fn measurement_names(&self) -> Vec<&[u8]> {
         let mut names: Vec<&[u8]> = self.measurements.iter().map(|entry| entry.name.as_slice()).collect();
         names.sort_unstable();
         names
     }
 
-    /// Fields of a measurement with their numbers, sorted by name then type.
+    /// Returns a measurement's fields and their IDs, sorted by name and then type.
     pub fn fields_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
         let mut columns = self.columns_of(measurement);
         columns.retain(|(_, name, _)| !is_version(name));
         columns
     }
 
-    /// The same with the columns that hold versions.
+    /// Returns a measurement's fields like [`Self::fields_of`], but includes the version columns.
     pub fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
         let Some(number) = self.measurement(measurement) else { return Vec::new() };
         let measurement_of = |at: &u32| self.fields[*at as usize].measurement;
@@ -127,12 +129,12 @@ impl Schema {
         fields
     }
 
-    /// Whether there is any column of versions.
+    /// Returns whether the file has any version column.
     pub fn has_versions(&self) -> bool {
         self.fields.iter().any(|field| is_version(&field.name))
     }
 
-    /// Sorted tag keys of a measurement.
+    /// Returns a measurement's tag keys in sorted order.
     pub fn tag_keys_of(&self, measurement: &[u8]) -> Vec<&[u8]> {
         let Some(number) = self.measurement(measurement) else { return Vec::new() };
         let mut keys: Vec<&[u8]> =
@@ -173,9 +175,9 @@ impl Schema {
         }
     }
 
-    /// Reads the section; pages lie before `limit` in the file.
+    /// Decodes the schema section. All tag pages must end at or before file offset `limit`.
     pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const BAD: DecodeError = DecodeError("schema");
+        const BAD: DecodeError = DecodeError("malformed schema");
         let bytes = &mut bytes;
         let take_name = |bytes: &mut &[u8]| -> Result<Vec<u8>, DecodeError> {
             let length = take_length(bytes)?;

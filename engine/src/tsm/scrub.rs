@@ -1,17 +1,17 @@
-//! Reads a file again in steps, so that rot is found while another copy of the data lives.
+//! Verifies a file incrementally, so that bit rot is detected while another copy of the data still exists.
 //!
-//! A step checks the head, the schema and the tag pages, or one index page with the blocks it describes; its caller paces
-//! the steps.
+//! The first step checks the header, the schema and the tag pages. Each later step checks one index page and
+//! its blocks. The caller controls the rate.
 
 use super::reader::TsmReader;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::pace::Pace;
 
-/// A scrub under way over an open file. It holds it open.
+/// A scrub in progress. It keeps the file open.
 pub struct Scrub<D: Disk> {
     file: TsmReader<D>,
-    /// The page that is next; `None` before the sections.
+    /// The next index page to verify, or `None` before the first step.
     page: Option<usize>,
 }
 
@@ -20,8 +20,8 @@ impl<D: Disk> Scrub<D> {
         Self { file, page: None }
     }
 
-    /// Checks the next piece and gives its bytes, or what is wrong with it; `None` at the end. A damaged piece does not end
-    /// it.
+    /// Verifies the next part of the file and returns the number of bytes read, or `None` at the end. The
+    /// scrub can continue after an error.
     pub async fn step(&mut self, pace: &Pace) -> Option<Result<u64>> {
         let page = self.page;
         if page.is_some_and(|page| page >= self.file.page_count()) {

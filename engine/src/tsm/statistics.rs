@@ -1,13 +1,14 @@
-//! What a block's entry knows of a column without its bytes.
+//! Column statistics, which are stored in the block entry and can be used without reading the column.
 //!
 //! ```text
-//! integer   zigzag min · varint max-min · first-min · last-min · sum - count·min        (all wrapping)
-//! unsigned  the same, min as a varint
-//! float     u8 places: zigzag digits of min · varint max-min · first-min · last-min in digits · sum, 8 bytes
+//! integer   zigzag min · varint max-min · first-min · last-min · sum - count·min  (all wrapping)
+//! unsigned  like integer, but min is a varint
+//! float     u8 decimal places: zigzag min · varint max-min · first-min · last-min (all scaled to
+//!                              integers) · sum, 8 bytes
 //!           u8 255: min, max, sum, first, last, 8 bytes each
-//!           u8 254: nothing (there are NaNs)
-//! boolean   u8: min, max, first, last from the lowest bit
-//! string    nothing
+//!           u8 254: no statistics (the column contains NaN)
+//! boolean   u8: min, max, first, last, starting at the lowest bit
+//! string    no statistics
 //! ```
 
 use crate::codec::alp::Places;
@@ -15,8 +16,8 @@ use crate::codec::varint::{put_varint, put_zigzag, take_byte, take_u64, take_var
 use crate::codec::{DecodeError, Values};
 use crate::model::{FieldType, kernel};
 
-/// Of the present values, in time order. Sums of integers wrap; a float sum is made in the order of [`sum_of_floats`];
-/// booleans have none.
+/// Aggregates of a column's non-null values, in time order. Integer sums wrap, float sums use
+/// [`sum_of_floats`], and `sum` is unused for booleans.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Extent<T> {
     pub min: T,
@@ -37,13 +38,13 @@ pub enum Statistics {
 const FLOAT_RAW: u8 = 255;
 const FLOAT_NONE: u8 = 254;
 
-/// The sum of floats as statistics keep it: in the order in which a scan adds the rows, which so gives the same bits.
+/// Sums floats in the same order as a scan does, so that stored and computed sums are bit-identical.
 #[inline]
 pub fn sum_of_floats(values: &[f64]) -> f64 {
     kernel::sum_floats(values, None, 0..values.len()).unwrap_or(0.0)
 }
 
-/// The statistics of present values; `None` for strings, for no values, and when there are NaNs.
+/// Computes the statistics of non-null values. Returns `None` for strings, empty input, or input with NaN.
 pub fn statistics_of(values: Values<'_>) -> Option<Statistics> {
     match values {
         Values::Float(values) => {
@@ -104,8 +105,8 @@ pub fn put(
         }
         (FieldType::Float, Some(Statistics::Float(extent))) => put_floats(extent, places, out),
         (FieldType::Float, _) => out.push(FLOAT_NONE),
-        // Strings have none; for the others a count above zero always has statistics.
-        _ => debug_assert_eq!(field_type, FieldType::String, "BUG: statistics of another type"),
+        // Strings have no statistics. The remaining types always do, because columns are never empty.
+        _ => debug_assert_eq!(field_type, FieldType::String, "BUG: statistics do not match the field type"),
     }
 }
 
@@ -148,7 +149,7 @@ fn put_floats(extent: &Extent<f64>, places: Option<Places>, out: &mut Vec<u8>) {
     }
 }
 
-/// Takes the statistics of a column of `count` values off the front of `bytes`.
+/// Decodes the statistics of a column of `count` values from the front of `bytes`.
 pub fn take(field_type: FieldType, count: u64, bytes: &mut &[u8]) -> Result<Option<Statistics>, DecodeError> {
     Ok(match field_type {
         FieldType::Integer => {
@@ -194,7 +195,7 @@ fn take_floats(bytes: &mut &[u8]) -> Result<Option<Extent<f64>>, DecodeError> {
         let (min, max, sum, first, last) = (next()?, next()?, next()?, next()?, next()?);
         return Ok(Some(Extent { min, max, sum, first, last }));
     }
-    let places = Places::from_byte(form).ok_or(DecodeError("statistics"))?;
+    let places = Places::from_byte(form).ok_or(DecodeError("invalid decimal places in float statistics"))?;
     let min = take_zigzag(bytes)?;
     let mut next = || Ok(places.value(min.wrapping_add(take_varint(bytes)? as i64)));
     let (max, first, last) = (next()?, next()?, next()?);
@@ -212,7 +213,7 @@ mod tests {
         let mut out = Vec::new();
         put(field_type, statistics.as_ref(), count as u64, places, &mut out);
         let mut rest = out.as_slice();
-        assert_eq!(take(field_type, count as u64, &mut rest).expect("put above"), statistics);
+        assert_eq!(take(field_type, count as u64, &mut rest).expect("decodes"), statistics);
         assert!(rest.is_empty());
         out.len()
     }
@@ -231,7 +232,7 @@ mod tests {
         }
         let infinite = [1.0, f64::INFINITY, f64::NEG_INFINITY, 2.0];
         let Some(Statistics::Float(extent)) = statistics_of(Values::Float(&infinite)) else {
-            panic!("there")
+            panic!("expected float statistics")
         };
         assert_eq!((extent.min, extent.max), (f64::NEG_INFINITY, f64::INFINITY));
     }
@@ -252,7 +253,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn statistics_come_back(integers in proptest::collection::vec(any::<i64>(), 1..50), places in 0u8..16) {
+        fn statistics_round_trip(integers in prop::collection::vec(any::<i64>(), 1..50), places in 0u8..16) {
             let count = integers.len();
             check(Values::Integer(&integers), FieldType::Integer, count, None);
             let unsigned: Vec<u64> = integers.iter().map(|&value| value as u64).collect();

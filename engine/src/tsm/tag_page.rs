@@ -1,4 +1,5 @@
-//! A tag page that was read (its layout: tags.rs): walked from its beginning, or asked for one key by way of marks.
+//! Reads a tag page, either sequentially or by key lookup through restart points. See `tags.rs` for the
+//! format.
 
 use super::index::take_key;
 use crate::codec::DecodeError;
@@ -7,21 +8,22 @@ use crate::model::batch::shared_prefix;
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 
-/// One key of so many has a mark. A look-up passes half as many on the mean, at three nanoseconds each.
+/// Keys per restart point. A lookup scans half this many on average, at about 3 ns each.
 const KEYS_A_MARK: usize = 32;
 
-/// Marks take at most this part of the page's bytes: long keys that share most of theirs are small in the page, not in marks.
+/// Restart points may use at most 1/N of the page's size. The limit is needed because they store full keys,
+/// which can be much longer than the prefix-compressed keys in the page.
 const MARKS_PART: usize = 4;
 
-/// The bytes of a page, found whole.
+/// A verified tag page.
 #[derive(Debug, Default)]
 pub struct TagPage {
     pub bytes: Box<[u8]>,
-    /// Made by the first look-up: who walks the page needs none.
+    /// Built by the first lookup, because sequential reads do not need them.
     marks: OnceCell<Marks>,
 }
 
-/// Keys of a page in whole, ascending, with where the page goes on behind them.
+/// A sorted sample of a page's keys, stored in full, each with the offset of the entry that follows it.
 #[derive(Debug, Default)]
 struct Marks {
     keys: Vec<u8>,
@@ -30,7 +32,7 @@ struct Marks {
 
 #[derive(Debug, Clone, Copy)]
 struct Mark {
-    /// Where its key ends in the keys; it begins where the one before ends.
+    /// End offset of the key in `RestartPoints::keys`. It starts where the previous key ends.
     key_end: u32,
     behind: u32,
 }
@@ -40,12 +42,12 @@ impl TagPage {
         Self { bytes: bytes.into(), marks: OnceCell::new() }
     }
 
-    /// Bytes held at most, once there are marks.
+    /// Returns an upper bound on memory usage, including the restart points.
     pub fn memory_bytes(&self) -> usize {
         self.bytes.len() + self.bytes.len() / MARKS_PART
     }
 
-    /// The bytes of a key's positions; `None` where the page does not have the key.
+    /// Returns the encoded posting list for a key, or `None` if the page does not contain the key.
     pub fn find(&self, wanted: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
         let marks = match self.marks.get() {
             Some(marks) => marks,
@@ -82,7 +84,7 @@ impl Marks {
         &self.keys[start as usize..self.marks[at].key_end as usize]
     }
 
-    /// The last key with a mark that is less than the wanted one, and where the page goes on behind it.
+    /// Returns the last restart key that is less than `target`, and the offset of the entry after it.
     fn last_before(&self, wanted: &[u8]) -> (&[u8], usize) {
         let (mut low, mut high) = (0, self.marks.len());
         while low < high {
@@ -96,16 +98,17 @@ impl Marks {
     }
 }
 
-/// The bytes of the wanted key's positions, looked for from behind the key `before`, which is less.
+/// Searches the entries that follow the key `previous`, which must be less than `target`. Returns the encoded
+/// posting list of `target`.
 ///
-/// No key is put together on the way: one that shares more with the key before than that one does with the wanted key
-/// stands where that one stood, before it.
+/// Keys are never reconstructed. If a key shares a longer prefix with its predecessor than the predecessor
+/// does with `target`, then it is also less than `target` and can be skipped.
 fn find_behind<'a>(
     before: &[u8],
     mut bytes: &'a [u8],
     wanted: &[u8],
 ) -> Result<Option<&'a [u8]>, DecodeError> {
-    // Of the key before, and of its bytes those that the wanted key begins with, too.
+    // The length of the previous key, and the length of its common prefix with the target.
     let (mut length, mut matched) = (before.len(), shared_prefix(before, wanted));
     while !bytes.is_empty() {
         let shared = take_count(&mut bytes, length)?;
@@ -128,7 +131,7 @@ fn find_behind<'a>(
     Ok(None)
 }
 
-/// Calls `visit` with each key of a page and the bytes of its positions; stops when it answers false.
+/// Calls `visit` with each key and encoded posting list in a page, until it returns false.
 pub fn visit_page(
     mut bytes: &[u8],
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, DecodeError>,
@@ -143,7 +146,8 @@ pub fn visit_page(
     Ok(())
 }
 
-/// Takes an entry off the front of a page: its key, over the one before it, and the bytes of its positions.
+/// Decodes the entry at the front of `bytes`, replacing the previous key in `key`. Returns the encoded
+/// posting list.
 pub fn take_entry<'a>(bytes: &mut &'a [u8], key: &mut Vec<u8>) -> Result<&'a [u8], DecodeError> {
     take_key(bytes, key)?;
     let length = take_length(bytes)?;
@@ -157,7 +161,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Before, at and behind marks; and none but those that are there: not the beginning of one, nor one that begins with it.
+        /// Covers keys before, at and after restart points, and absent keys that are a prefix or an extension
+        /// of a stored key.
         #[test]
         fn a_key_is_found_by_itself_as_among_all(keys in prop::collection::btree_set("[a-c]{0,12}", 1..300)) {
             let mut builder = TagBuilder::default();
@@ -178,7 +183,7 @@ mod tests {
                         Ok(true)
                     });
                     prop_assert!(visited.is_ok());
-                    let found = page.find(&key).expect("it reads back");
+                    let found = page.find(&key).expect("valid page");
                     prop_assert_eq!(found.map(<[u8]>::to_vec), among_all, "{}", value);
                 }
             }
@@ -197,12 +202,12 @@ mod tests {
             let page = TagPage::new(bytes);
             let found = values.iter().filter(|value| {
                 let key = [&key_prefix(0, Some(0))[..], value.as_bytes()].concat();
-                page.find(&key).expect("it reads back").is_some()
+                page.find(&key).expect("valid page").is_some()
             });
             assert!(found.count() > 0);
-            let marks = page.marks.get().expect("made by the first look-up");
+            let marks = page.marks.get().expect("built by the first lookup");
             let held = marks.keys.capacity() + marks.marks.capacity() * size_of::<Mark>();
-            assert!(page.bytes.len() + held <= page.memory_bytes(), "{held} bytes of marks");
+            assert!(page.bytes.len() + held <= page.memory_bytes(), "{held} bytes of restart points");
         }
     }
 }

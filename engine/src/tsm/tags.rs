@@ -1,9 +1,11 @@
-//! Tag postings of a file: which series have which tag value, in sorted pages found through the schema's directory.
+//! A file's inverted index, which maps each tag value to the series that have it. It is stored in sorted
+//! pages that are located through the schema.
 //!
 //! ```text
-//! key:   u32 measurement, big endian · u16 tag key + 1, big endian · value, unescaped
-//!        (tag key 0 and no value: all series of the measurement)
-//! page:  per key: varint shared · varint suffix length · suffix · varint length · positions (see postings.rs)
+//! key:   u32 measurement, big endian · u16 tag key + 1, big endian · unescaped value
+//!        (tag key 0 with an empty value lists all series of the measurement)
+//! page:  per key: varint shared prefix length · varint suffix length · suffix · varint length
+//!                 · positions (see postings.rs)
 //! ```
 
 use super::index::{PAGE_BYTES, put_key};
@@ -15,10 +17,11 @@ use crate::postings;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 
-/// Bytes of a key before the value.
+/// Length of the key prefix that precedes the tag value.
 pub const KEY_PREFIX_BYTES: usize = 6;
 
-/// The prefix of all keys of a tag key; `None` for the measurement's own.
+/// Returns the key prefix for a tag key. If `tag_key` is `None`, returns the key that lists all series of the
+/// measurement.
 pub fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PREFIX_BYTES] {
     let mut key = [0; KEY_PREFIX_BYTES];
     key[..4].copy_from_slice(&measurement.to_be_bytes());
@@ -26,7 +29,7 @@ pub fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PREFIX_BYT
     key
 }
 
-/// A key of a tag page, taken apart; `tag_key` as [`key_prefix`] has it.
+/// A parsed tag page key. `tag_key` has the same meaning as in [`key_prefix`].
 #[derive(Debug, Clone, Copy)]
 pub struct TagKey<'a> {
     pub measurement: u32,
@@ -36,28 +39,29 @@ pub struct TagKey<'a> {
 
 impl<'a> TagKey<'a> {
     pub fn take_apart(key: &'a [u8]) -> Result<Self, DecodeError> {
-        let (prefix, value) = key.split_first_chunk::<KEY_PREFIX_BYTES>().ok_or(DecodeError("tag page"))?;
+        let (prefix, value) =
+            key.split_first_chunk::<KEY_PREFIX_BYTES>().ok_or(DecodeError("tag page: key is too short"))?;
         let [a, b, c, d, tag_key @ ..] = *prefix;
         let tag_key = u16::from_be_bytes(tag_key).checked_sub(1);
         Ok(Self { measurement: u32::from_be_bytes([a, b, c, d]), tag_key, value })
     }
 }
 
-/// Collects the postings of a file while its series pass in order.
+/// Builds a file's posting lists as its series are written in key order.
 ///
-/// Series come sorted, so the values of the first tag of a measurement, which often is the one with the most values, come
-/// sorted too: as long as the values of a tag key ascend they are encoded at once, at about ten bytes each. From the
-/// first one that does not on, they are found by their hashes.
+/// Because series are sorted, so are the values of a measurement's first tag, which often has the highest
+/// cardinality. While a tag key's values ascend, they are encoded immediately, at about ten bytes each. After
+/// the first out-of-order value, that tag key switches to a hash table.
 #[derive(Default)]
 pub struct TagBuilder {
-    /// By measurement, then by tag key plus 1; the first are the measurements' own.
+    /// Indexed by measurement and then by tag key plus 1. Index 0 lists all series of the measurement.
     columns: Vec<Vec<Values>>,
     hasher: hashbrown::DefaultHashBuilder,
-    /// Of all columns.
+    /// Total memory usage of `columns`.
     bytes: usize,
 }
 
-/// The values of one tag key, with the series that have them.
+/// The values of one tag key and their posting lists.
 enum Values {
     Ascending(Ascending),
     Hashed(Hashed),
@@ -80,9 +84,9 @@ impl Values {
 
 #[derive(Default)]
 struct Ascending {
-    /// The values before the last: each a prefix-compressed key · varint length · positions.
+    /// All values except the current one, each encoded as prefix-compressed key · varint length · positions.
     entries: Vec<u8>,
-    /// The last of them.
+    /// The last value in `entries`.
     before: Vec<u8>,
     last: Vec<u8>,
     posting: Option<Posting>,
@@ -92,13 +96,13 @@ struct Ascending {
 
 #[derive(Default)]
 struct Hashed {
-    /// Positions in `postings`.
+    /// Holds indexes into `postings`.
     table: HashTable<u32>,
     postings: Vec<(ValueSpan, Posting)>,
     values: Vec<u8>,
-    /// Memory of the postings' gaps.
+    /// Total capacity of the postings' `gaps` buffers.
     gap_bytes: usize,
-    /// The posting of the series before: neighbours often share a value.
+    /// Index of the most recently used posting list. Adjacent series often share a value.
     last: u32,
 }
 
@@ -108,7 +112,7 @@ struct ValueSpan {
     length: u32,
 }
 
-/// The series of one value: the first, and varint gaps to the others.
+/// The series that have one value: the first position, followed by varint deltas.
 struct Posting {
     first: u32,
     last: u32,
@@ -120,19 +124,19 @@ impl Posting {
         Self { first: position, last: position, gaps: Vec::new() }
     }
 
-    /// How many bytes its memory grew by.
+    /// Adds a position and returns the number of newly allocated bytes.
     #[inline]
     fn add(&mut self, position: u32) -> usize {
         if position <= self.last {
             return 0;
         }
-        let before = self.gaps.capacity();
+        let old_capacity = self.gaps.capacity();
         put_varint(&mut self.gaps, u64::from(position - self.last));
         self.last = position;
-        self.gaps.capacity() - before
+        self.gaps.capacity() - old_capacity
     }
 
-    /// Appends the positions as a page has them; `positions` is a buffer.
+    /// Appends the positions to `out` in the page format. `positions` is a scratch buffer.
     fn encode(&self, positions: &mut Vec<u32>, out: &mut Vec<u8>) {
         if self.gaps.is_empty() {
             return postings::encode_one(self.first, out);
@@ -149,7 +153,7 @@ impl Posting {
 }
 
 impl Ascending {
-    /// Notes a series; false when its value is less than one before.
+    /// Adds a series. Returns false, without adding it, if its value is less than the previous one.
     #[inline]
     fn add(&mut self, value: &[u8], position: u32) -> bool {
         match &mut self.posting {
@@ -187,7 +191,7 @@ impl Ascending {
             }
             Ok(true)
         })
-        .expect("BUG: entries this builder made do not read back");
+        .expect("BUG: tag builder cannot decode its own entries");
         hashed
     }
 }
@@ -224,7 +228,7 @@ impl Hashed {
 }
 
 impl TagBuilder {
-    /// Notes that the series at `position`, not less than any before, has the value.
+    /// Records that the series at `position` has this tag value. Positions must not decrease.
     #[inline]
     pub fn add(&mut self, measurement: u32, tag_key: Option<u16>, value: &[u8], position: u32) {
         let column = tag_key.map_or(0, |tag_key| usize::from(tag_key) + 1);
@@ -250,12 +254,13 @@ impl TagBuilder {
         self.bytes += values.memory_bytes();
     }
 
-    /// Bytes held in memory, about.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The pages in key order, handed to `emit` with an entry that lacks offset and checksum.
+    /// Returns the pages in key order, each with its directory entry. The caller fills in the offset and
+    /// checksum.
     pub fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
         let mut entries = Entries { columns: Columns::new(self.columns), ..Entries::default() };
         let mut more = entries.next();
@@ -278,19 +283,19 @@ impl TagBuilder {
     }
 }
 
-/// All keys of a builder in order, with their positions.
+/// A cursor over all keys and posting lists of a builder, in key order.
 #[derive(Default)]
 struct Entries {
     columns: Columns,
     current: Option<Reading>,
     prefix: [u8; KEY_PREFIX_BYTES],
-    /// The key at hand, and its positions encoded.
+    /// The current key and its encoded posting list.
     key: Vec<u8>,
     encoded: Vec<u8>,
     positions: Vec<u32>,
 }
 
-/// The tag keys of a builder that are left, in order.
+/// The builder's remaining tag keys, in order.
 #[derive(Default)]
 struct Columns {
     rest: std::vec::IntoIter<(u32, Option<u16>, Values)>,
@@ -311,14 +316,14 @@ impl Columns {
     }
 }
 
-/// The values of one tag key that are left.
+/// A cursor over the remaining values of one tag key.
 enum Reading {
     Ascending {
         entries: Vec<u8>,
         at: usize,
         value: Vec<u8>,
     },
-    /// In descending order, so that the next one is the last.
+    /// The indexes are sorted by descending value, so that `pop` returns the next one.
     Hashed(Hashed, Vec<u32>),
 }
 
@@ -332,7 +337,8 @@ impl Reading {
             Values::Hashed(hashed) => {
                 let mut order: Vec<u32> = (0..hashed.postings.len() as u32).collect();
                 let value = |at: &u32| hashed.value(hashed.postings[*at as usize].0);
-                // Stable: it finds the runs that ascending keys leave.
+                // The stable sort is faster here, because it exploits the sorted runs that ordered series
+                // keys produce.
                 order.sort_by(|a, b| value(a).cmp(value(b)));
                 order.reverse();
                 Self::Hashed(hashed, order)
@@ -342,7 +348,7 @@ impl Reading {
 }
 
 impl Entries {
-    /// Goes to the next key; false at the end.
+    /// Advances to the next key. Returns false at the end.
     fn next(&mut self) -> bool {
         loop {
             let Some(current) = &mut self.current else {
@@ -357,8 +363,8 @@ impl Entries {
             match current {
                 Reading::Ascending { entries, at, value } if *at < entries.len() => {
                     let mut rest = &entries[*at..];
-                    let encoded = take_entry(&mut rest, value)
-                        .expect("BUG: entries this builder made do not read back");
+                    let encoded =
+                        take_entry(&mut rest, value).expect("BUG: tag builder cannot decode its own entries");
                     self.key.extend_from_slice(value);
                     self.encoded.extend_from_slice(encoded);
                     *at = entries.len() - rest.len();
@@ -401,16 +407,19 @@ mod tests {
                 found.insert(key.to_vec(), positions);
                 Ok(true)
             })
-            .expect("pages read back");
+            .expect("valid page");
         }
         found
     }
 
     proptest! {
-        /// Whatever order the values of a tag key come in, each ends with the series that have it.
+        /// The posting lists must be correct for any order of tag values.
         #[test]
-        fn every_value_keeps_its_series(
-            series in prop::collection::vec((0u32..2, prop::collection::vec(0u16..30, 1..4), any::<bool>()), 1..200),
+        fn postings_are_correct_for_any_value_order(
+            series in prop::collection::vec(
+                (0u32..2, prop::collection::vec(0u16..30, 1..4), any::<bool>()),
+                1..200,
+            ),
         ) {
             let mut builder = TagBuilder::default();
             let mut want = Want::new();

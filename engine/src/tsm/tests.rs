@@ -1,4 +1,4 @@
-//! Tests of the file as a whole: what is written is read, in all shapes.
+//! Tests that write complete TSM files and read them back.
 
 #![cfg(feature = "sim")]
 
@@ -15,16 +15,16 @@ use std::collections::{BTreeMap, BTreeSet};
 const SECOND: i64 = 1_000_000_000;
 const PATH: &str = "data/1.tsm";
 
-/// key → field name → time → value.
+/// Maps series key, field name and timestamp to a value.
 type Model = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, BTreeMap<i64, Value>>>;
 
 fn disk() -> SimDisk {
     let disk = SimDisk::new(1);
-    block_on(disk.create_dir_all("data")).expect("a folder");
+    block_on(disk.create_dir_all("data")).expect("create directory");
     disk
 }
 
-/// The rows of one series of the model.
+/// Converts one series of the model to timestamps and columns.
 fn rows_of(fields: &BTreeMap<Vec<u8>, BTreeMap<i64, Value>>) -> (Vec<i64>, Vec<(Vec<u8>, Column)>) {
     let times: BTreeSet<i64> = fields.values().flat_map(|values| values.keys().copied()).collect();
     let columns = fields
@@ -59,7 +59,7 @@ async fn open(disk: &SimDisk, path: &str) -> TsmReader<SimDisk> {
     TsmReader::open(disk, path, BlockCache::new(1 << 20)).await.expect("opens")
 }
 
-/// Everything a file says, as a model.
+/// Reads a whole file into a model.
 async fn read_all(reader: &TsmReader<SimDisk>) -> crate::Result<Model> {
     let mut model = Model::new();
     let schema = reader.schema().await?;
@@ -138,12 +138,15 @@ fn a_file_of_many_series_is_read_as_written() {
         assert_eq!(*reader.meta(), meta);
         assert!(reader.page_count() > 2);
         assert_eq!(read_all(&reader).await.expect("reads"), model);
-        reader.verify().await.expect("whole");
+        reader.verify().await.expect("valid file");
         for (position, key) in model.keys().enumerate() {
-            let found = reader.find(key, TimeRange::ALL).await.expect("reads").expect("is there");
+            let found = reader.find(key, TimeRange::ALL).await.expect("reads").expect("series exists");
             assert_eq!((found.position, found.blocks.len()), (position as u32, 1));
-            let at =
-                reader.series_at(position as u32, TimeRange::ALL).await.expect("reads").expect("is there");
+            let at = reader
+                .series_at(position as u32, TimeRange::ALL)
+                .await
+                .expect("reads")
+                .expect("series exists");
             assert_eq!(at.key, *key);
             let next = reader.cursor(&[key, b"!".as_slice()].concat()).next().await.expect("reads");
             assert_eq!(next.map(|series| series.position), (position < 299).then_some(position as u32 + 1));
@@ -156,7 +159,7 @@ fn a_file_of_many_series_is_read_as_written() {
     });
 }
 
-/// `a` and `c` of 3 blocks each, `b` of 2,000, which fill several index pages.
+/// Writes series `a` and `c` with 3 blocks each, and `b` with 2,000 blocks that span several index pages.
 async fn long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
     let mut writer = TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("created");
     for (key, rows) in [(b"a", 3_000), (b"b", 1024 * 2000), (b"c", 3_000)] {
@@ -181,7 +184,7 @@ fn blocks_that_go_on_in_other_pages_are_listed_later_all_or_the_newest() {
         let (mut listed, mut walked) = (reader.cursor(b""), reader.cursor(b""));
         let mut found = SeriesEntry::default();
         while let Some(unlisted) = walked.next_unlisted(&mut found).await.expect("reads") {
-            let series = listed.next().await.expect("reads").expect("is there");
+            let series = listed.next().await.expect("reads").expect("series exists");
             assert_eq!((&found.key, found.position), (&series.key, series.position));
             let all = spans(&series.blocks);
             assert_eq!(spans(&reader.list(&unlisted, TimeRange::ALL).await.expect("reads")), all);
@@ -205,7 +208,7 @@ fn blocks_that_go_on_in_other_pages_are_listed_later_all_or_the_newest() {
                         .older
                         .is_some_and(|older| older.start <= block.min_time && block.max_time < older.end)
                 };
-                assert!(left.iter().all(covers), "what is left out is told of");
+                assert!(left.iter().all(covers), "`older` must cover all omitted blocks");
             }
             let newest = reader.list_newest(&unlisted, TimeRange::ALL, 1).await.expect("reads");
             assert_eq!((newest.blocks.len(), newest.older.is_some()), (1, true));
@@ -220,21 +223,21 @@ fn a_series_longer_than_a_page_goes_on_in_the_next() {
         let (meta, reader) = long_series(&disk()).await;
         assert!(meta.index_pages > 2 && meta.series == 3);
         for (position, key, blocks) in [(0, b"a", 3), (1, b"b", 2000), (2, b"c", 3)] {
-            let series = reader.find(key, TimeRange::ALL).await.expect("reads").expect("is there");
+            let series = reader.find(key, TimeRange::ALL).await.expect("reads").expect("series exists");
             assert_eq!((series.position, series.blocks.len()), (position, blocks));
             assert!(series.blocks.is_sorted_by(|a, b| a.max_time < b.min_time));
-            let at = reader.series_at(position, TimeRange::ALL).await.expect("reads").expect("is there");
+            let at = reader.series_at(position, TimeRange::ALL).await.expect("reads").expect("series exists");
             assert_eq!((at.key, at.blocks.len()), (key.to_vec(), blocks));
         }
         let late = TimeRange::new(2_000_000 * SECOND, TimeRange::ALL.end);
-        let series = reader.find(b"b", late).await.expect("reads").expect("is there");
+        let series = reader.find(b"b", late).await.expect("reads").expect("series exists");
         assert!(
             series.blocks.len() < 1999 && series.blocks.last().is_some_and(|block| block.overlaps(&late))
         );
-        let next = reader.cursor(b"b!").next().await.expect("reads").expect("is there");
+        let next = reader.cursor(b"b!").next().await.expect("reads").expect("series exists");
         assert_eq!((next.position, next.key.as_slice()), (2, b"c".as_slice()));
         assert_eq!(reader.keys_at(&[0, 1, 2]).await.expect("reads"), [b"a", b"b", b"c"]);
-        reader.verify().await.expect("whole");
+        reader.verify().await.expect("valid file");
     });
 }
 
@@ -291,7 +294,7 @@ fn tags_lead_to_their_series() {
                 before += positions.len();
                 found.push(value);
             }
-            assert!(values.next().await.expect("reads").is_none(), "at the end it stays there");
+            assert!(values.next().await.expect("reads").is_none(), "an exhausted cursor must stay exhausted");
             assert!(found.is_sorted());
             let (count, with_tag) = match tag {
                 b"region" => (3, 2000),
@@ -300,7 +303,7 @@ fn tags_lead_to_their_series() {
             };
             assert_eq!((found.len(), before), (count, with_tag));
         }
-        reader.verify().await.expect("whole");
+        reader.verify().await.expect("valid file");
     });
 }
 
@@ -352,7 +355,7 @@ fn only_the_wanted_columns_are_read() {
         assert_eq!((rows.times.len(), rows.columns.len(), rows.columns[0].0), (1000, 1, user));
         let reads = disk.reads();
         assert_eq!(reader.read_block(&series.blocks[0], Wanted::Fields(&[user])).await.expect("reads"), rows);
-        assert_eq!(disk.reads(), reads, "the second time it comes from the cache");
+        assert_eq!(disk.reads(), reads, "the second read must hit the cache");
         let nothing =
             reader.read_block(&series.blocks[0], Wanted::Fields(&[FieldId(99)])).await.expect("reads");
         assert_eq!(nothing, BlockRows::default());
@@ -408,7 +411,7 @@ fn what_was_written_through_the_cache_is_read_without_the_disk() {
         assert_eq!((rows, disk.reads() - reads), (6000, others));
         drop(cursor);
         drop(reader);
-        assert_eq!(cache.bytes(), 0, "closed, it is forgotten");
+        assert_eq!(cache.bytes(), 0, "closing the file must evict its entries");
 
         let writer = TsmWriter::create(&disk, PATH, Temperature::Hot).await.expect("created").keep_in(&cache);
         drop(writer);
@@ -422,7 +425,7 @@ fn what_was_written_through_the_cache_is_read_without_the_disk() {
         writer.write_rows(&times, &[(field, &column)]).await.expect("written");
         assert!(cache.bytes() > 0);
         writer.abandon().await.expect("removed");
-        assert_eq!(cache.bytes(), 0, "given up, it is forgotten");
+        assert_eq!(cache.bytes(), 0, "abandoning the file must evict its entries");
     });
 }
 
@@ -469,7 +472,7 @@ fn blocks_are_copied_between_files_with_other_fields() {
         }
         writer.finish((0, 0), (0, 0)).await.expect("finished");
         let copy = open(&disk, "data/2.tsm").await;
-        copy.verify().await.expect("whole");
+        copy.verify().await.expect("valid file");
         let mut read = read_all(&copy).await.expect("reads");
         assert!(read.remove(b"aaa".as_slice()).is_some());
         assert_eq!(read, model);
@@ -497,7 +500,7 @@ fn order_is_checked_before_anything_is_written() {
     });
 }
 
-/// Until `finish` has answered, a power cut leaves no file of that name, or a whole one.
+/// After a power loss before `finish` returns, the final path holds either a complete file or no file.
 #[test]
 fn a_power_cut_while_writing_leaves_nothing_half() {
     let model = devops(50, 200);
@@ -528,7 +531,7 @@ fn a_power_cut_while_writing_leaves_nothing_half() {
         let disk = disk.crash();
         block_on(async {
             if let Ok(reader) = TsmReader::open(&disk, PATH, BlockCache::new(0)).await {
-                assert_eq!(read_all(&reader).await.expect("whole"), model);
+                assert_eq!(read_all(&reader).await.expect("complete file"), model);
             } else {
                 let names = disk.list("data").await.expect("lists");
                 assert!(names.iter().all(|entry| entry.name.ends_with(TEMPORARY_SUFFIX)), "{names:?}");
@@ -539,10 +542,7 @@ fn a_power_cut_while_writing_leaves_nothing_half() {
 
 fn value_of(kind: u8) -> BoxedStrategy<Value> {
     match kind {
-        0 => any::<f64>()
-            .prop_filter("equal to itself", |value| !value.is_nan())
-            .prop_map(Value::Float)
-            .boxed(),
+        0 => any::<f64>().prop_filter("not NaN", |value| !value.is_nan()).prop_map(Value::Float).boxed(),
         1 => (-500i64..500).prop_map(Value::Integer).boxed(),
         2 => any::<u64>().prop_map(Value::Unsigned).boxed(),
         3 => any::<bool>().prop_map(Value::Boolean).boxed(),
@@ -582,7 +582,7 @@ proptest! {
             let meta = write_to(&disk, PATH, &model, temperature).await;
             let reader = open(&disk, PATH).await;
             prop_assert_eq!(&read_all(&reader).await.expect("reads"), &model);
-            reader.verify().await.expect("whole");
+            reader.verify().await.expect("valid file");
             let times = model.values().flat_map(|fields| fields.values().flat_map(|values| values.keys()));
             prop_assert_eq!(Some(&meta.min_time), times.clone().min());
             prop_assert_eq!(Some(&meta.max_time), times.max());
@@ -598,7 +598,7 @@ fn what_is_no_file_of_ours_is_named() {
         for bytes in [vec![], vec![0; 10], vec![7; 5000]] {
             disk.put_file("data/x.tsm", bytes);
             let Err(error) = TsmReader::open(&disk, "data/x.tsm", BlockCache::new(0)).await else {
-                panic!("opened")
+                panic!("an invalid file was opened")
             };
             assert!(matches!(&error, Error::Corrupted { file, .. } if file == "data/x.tsm"), "{error}");
         }

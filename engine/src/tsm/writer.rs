@@ -1,8 +1,9 @@
-//! Writes one TSM file: data and index pages as they fill, then tag pages, schema, top level and footer; under a temporary
-//! name until all is durable.
+//! Writes a TSM file. Block data and index pages are written as they fill, followed by the tag pages, schema,
+//! top level and footer. The file has a temporary name until it is durable.
 //!
-//! Series come in ascending key order, the rows of a series in ascending time order, across calls too. Memory held: a
-//! write buffer, one page, the top level, and the tag postings ([`TsmWriter::memory_bytes`]).
+//! Series must be written in ascending key order, and the rows of a series in ascending time order, including
+//! across calls. The writer holds a write buffer, one index page, the top level and the tag postings in
+//! memory (see [`TsmWriter::memory_bytes`]).
 
 use super::block::{
     BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockShape, put_chunks,
@@ -25,52 +26,55 @@ use crate::pace::Pace;
 use hashbrown::HashMap;
 use std::rc::Rc;
 
-/// Bytes of one write: large enough that the disk's throughput is reached, small enough for a core's memory.
+/// The size of each disk write: large enough for full disk throughput, and small enough for a core's memory
+/// budget.
 const WRITE_BYTES: usize = 1 << 20;
-/// A block of at most this many bytes lives in its index page: reading it costs nothing more, and it needs no checksums.
+/// Blocks up to this size are stored inline in their index page, where they need no extra read or checksums.
 const INLINE_BYTES_MAX: usize = 160;
 
-/// A file being written. Dropped without [`Self::finish`], it leaves a temporary file, which a start removes.
+/// A TSM file being written. Dropping it without calling [`Self::finish`] leaves a temporary file, which is
+/// removed at the next startup.
 pub struct TsmWriter<D: Disk> {
     disk: D,
     path: String,
     file: D::File,
     buffer: AlignedBuffer,
-    /// Bytes of the file before the buffer.
+    /// Bytes already written to disk, which is also the file offset of `buffer`.
     written: u64,
     page: PageBuilder,
     top: TopLevel,
     top_bytes: usize,
     schema: Schema,
-    /// (measurement, type, name) → number.
+    /// Maps an encoded (measurement, type, name) to its field ID.
     fields: HashMap<Vec<u8>, FieldId>,
     field_key: Vec<u8>,
-    /// The first field of the last series, and the one that is expected next; `None`: that first one.
+    /// The first field of the previous series, and the field expected next. If `field_guess` is `None`,
+    /// `field_first` is expected.
     field_first: FieldId,
     field_guess: Option<FieldId>,
     tags: TagBuilder,
     encoder: BlockEncoder,
     chunk_table: Vec<u8>,
-    /// The series under way.
+    /// The key of the current series.
     key: Vec<u8>,
     measurement: u32,
-    /// Bytes of the key that are its measurement's.
+    /// Length of the escaped measurement name at the start of `key`.
     measurement_length: usize,
     has_blocks: bool,
     last_time: i64,
     meta: FileMeta,
     kept: Option<Kept>,
-    /// As long as all series written have the same position there.
+    /// Set as long as every series written so far has the same position in the source file.
     followed: Option<Followed<D>>,
-    /// Of the series under way.
+    /// The current series' position in the tag source, if it occurs there.
     position_followed: Option<u32>,
     pace: Pace,
 }
 
-/// Nanoseconds, about, that encoding a value takes.
+/// Approximate cost in nanoseconds of encoding one value.
 const ENCODED_NS: u64 = 12;
 
-/// Where blocks and pages go on being known while they are written.
+/// Adds blocks and index pages to the block cache as they are written.
 struct Kept {
     cache: Rc<BlockCache>,
     file: u64,
@@ -82,7 +86,7 @@ impl Kept {
     fn page(&self, bytes: &[u8], offset: u64) {
         self.cache.put_written(self.file, offset, || {
             let page = IndexPage::new(bytes.to_vec(), offset).ok()?;
-            // One without data elsewhere is itself the data: of very many series, a few rows each.
+            // A page with only inline blocks holds bulk data of many short series, so it is not cached.
             page.has_data().then(|| Cached::Page(Rc::new(page)))
         });
     }
@@ -97,10 +101,10 @@ impl Drop for Kept {
 }
 
 impl<D: Disk> TsmWriter<D> {
-    /// Starts the file that [`Self::finish`] names `path`. Its folder exists.
+    /// Creates a temporary file that [`Self::finish`] renames to `path`. The directory must exist.
     pub async fn create(disk: &D, path: &str, temperature: Temperature) -> Result<Self> {
         let temporary = temporary_path(path);
-        // A leftover of the same name could be longer than what is written now.
+        // A leftover file with the same name could be longer than the new contents.
         let removed = disk.remove_file(&temporary).await;
         let is_left = removed.is_err();
         ignore_failed_removal(removed)?;
@@ -147,15 +151,19 @@ impl<D: Disk> TsmWriter<D> {
         Ok(writer)
     }
 
-    /// Has the cache know what is written, for whoever opens the finished file. Call it before anything is written.
+    /// Adds the written data to `cache` for the first reader of the finished file. Must be called before
+    /// anything is written.
     pub fn keep_in(mut self, cache: &Rc<BlockCache>) -> Self {
         let file = cache.begin_file(&self.path);
         self.kept = Some(Kept { cache: cache.clone(), file, path: self.path.clone(), is_finished: false });
         self
     }
 
-    /// Takes the tags of series from a file that mostly has the same ones; see followed.rs. All its series come, each with
-    /// its position there. Call it before anything is written.
+    /// Reuses the tag pages of `reader` where possible (see [`ReusableTagPages`]). Must be called before
+    /// anything is written.
+    ///
+    /// The caller must then write every series of that file, passing its position to
+    /// [`Self::begin_series_at`].
     pub async fn follow(mut self, reader: &TsmReader<D>) -> Result<Self> {
         let followed = Followed::new(reader).await?;
         self.schema = Schema::with_measurements_of(&followed.schema);
@@ -163,14 +171,16 @@ impl<D: Disk> TsmWriter<D> {
         Ok(self)
     }
 
-    /// As [`Self::begin_series`], of a series that stands at `position` in the file that is followed, if it has it.
+    /// Starts a series like [`Self::begin_series`]. `position` is its position in the tag source, if it
+    /// occurs there.
     pub fn begin_series_at(&mut self, key: &[u8], position: Option<u32>) -> Result<()> {
         self.begin_series(key)?;
         self.position_followed = position;
         Ok(())
     }
 
-    /// Starts a series; keys are canonical and strictly ascending. A series that gets no rows is left out.
+    /// Starts a series. Keys must be canonical and strictly ascending. A series that receives no rows is
+    /// omitted from the file.
     pub fn begin_series(&mut self, key: &[u8]) -> Result<()> {
         let shared = shared_prefix(&self.key, key);
         if self.key.get(shared) >= key.get(shared) {
@@ -180,7 +190,8 @@ impl<D: Disk> TsmWriter<D> {
         if self.page.is_empty() {
             self.page.start(self.offset(), self.meta.series, false);
         }
-        // Neighbours are mostly of one measurement. One that ends in a backslash could go on behind an escaped comma.
+        // Adjacent series usually share a measurement. If its name ends in a backslash, a following comma may
+        // be escaped, so the key must be parsed.
         let length = self.measurement_length;
         let is_known = length > 0
             && shared >= length
@@ -198,9 +209,9 @@ impl<D: Disk> TsmWriter<D> {
         Ok(())
     }
 
-    /// The number of a field of the series' measurement in this file; the same for all its series.
+    /// Returns the ID of a field of the current measurement. All series of the measurement share the ID.
     pub fn field(&mut self, name: &[u8], field_type: FieldType) -> FieldId {
-        // Series of a measurement mostly have the same fields in the same order.
+        // Series of a measurement usually have the same fields in the same order.
         let guess = self.field_guess.unwrap_or(self.field_first);
         let field = match self.schema.fields.get(guess.0 as usize) {
             Some(entry)
@@ -237,8 +248,11 @@ impl<D: Disk> TsmWriter<D> {
         field
     }
 
-    /// Adds rows to the series under way: as many blocks as they need. Times are strictly ascending and after all times
-    /// written before; each column has as many slots as there are times. Rows without any value are left out.
+    /// Appends rows to the current series, splitting them into blocks as needed. Rows without any value are
+    /// skipped.
+    ///
+    /// Timestamps must be strictly ascending and later than those already written for the series. Each column
+    /// must have one slot per timestamp.
     pub async fn write_rows(&mut self, times: &[i64], columns: &[(FieldId, &Column)]) -> Result<()> {
         let mut from = 0;
         while from < times.len() {
@@ -257,14 +271,14 @@ impl<D: Disk> TsmWriter<D> {
         Ok(())
     }
 
-    /// Adds a block of another file to the series under way as it is, checked but not decoded.
+    /// Copies a block from another file to the current series. The block is verified but not decoded.
     pub async fn copy_block(&mut self, source: &TsmReader<D>, block: &BlockEntry) -> Result<()> {
         let data = source.read_block_bytes(block).await?;
         self.copy_block_bytes(source, block, data).await
     }
 
-    /// As [`Self::copy_block`], of bytes that [`TsmReader::read_block_bytes`] or
-    /// [`TsmReader::read_run_bytes`] gave.
+    /// Copies a block like [`Self::copy_block`], using data from [`TsmReader::read_block_bytes`] or
+    /// [`TsmReader::read_run_bytes`].
     pub async fn copy_block_bytes(
         &mut self,
         source: &TsmReader<D>,
@@ -301,7 +315,7 @@ impl<D: Disk> TsmWriter<D> {
         Ok(())
     }
 
-    /// Writes the encoder's block into the data or the page.
+    /// Writes the encoded block to the file, or inlines it in the index page if it is small.
     async fn add_block(
         &mut self,
         encoder: &mut BlockEncoder,
@@ -341,7 +355,7 @@ impl<D: Disk> TsmWriter<D> {
         Ok(())
     }
 
-    /// Gives the series under way its position and notes its tags.
+    /// Assigns the current series its position and indexes its tags.
     async fn add_series(&mut self) -> Result<()> {
         let position = self.meta.series;
         self.meta.series += 1;
@@ -354,7 +368,7 @@ impl<D: Disk> TsmWriter<D> {
         self.tags.add(self.measurement, None, b"", position);
         let keys = &mut self.schema.measurements[self.measurement as usize].tag_keys;
         for (nth, (name, value)) in series_key::tags_behind(&self.key, self.measurement_length).enumerate() {
-            // Series of a measurement mostly have the same tags.
+            // Series of a measurement usually have the same tag keys.
             let at = match keys.get(nth) {
                 Some(key) if key[..] == name[..] => nth,
                 _ => keys.iter().position(|key| key[..] == name[..]).unwrap_or_else(|| {
@@ -367,7 +381,8 @@ impl<D: Disk> TsmWriter<D> {
         Ok(())
     }
 
-    /// Writes the tag pages: those of the file that was followed to its end, else what was collected.
+    /// Writes the tag pages. They are copied from the tag source if it has exactly the same series, and built
+    /// from the collected postings otherwise.
     async fn write_tags(&mut self) -> Result<()> {
         let series = self.meta.series;
         if let Some(followed) = self.followed.take_if(|followed| followed.series() != series) {
@@ -412,8 +427,10 @@ impl<D: Disk> TsmWriter<D> {
         Ok(())
     }
 
-    /// Ends the file, makes it durable and gives it its name. `None`, and no file, when nothing was written to it. What
-    /// cannot be finished is removed: on a full disk it is in its own way.
+    /// Completes the file, syncs it and renames it to its final path. If no rows were written, removes the
+    /// file and returns `None`.
+    ///
+    /// On failure the temporary file is removed, so that it does not block a retry on a full disk.
     pub async fn finish(self, version_min: Version, version_max: Version) -> Result<Option<FileMeta>> {
         let (disk, temporary) = (self.disk.clone(), temporary_path(&self.path));
         let finished = self.finish_file(version_min, version_max).await;
@@ -440,7 +457,7 @@ impl<D: Disk> TsmWriter<D> {
         self.top.put(&mut bytes);
         let top = self.append_section(&bytes).await?;
 
-        // The footer ends the last block of the disk.
+        // Pad the file so that the footer ends on a disk block boundary.
         let end = (self.buffer.len() + FOOTER_BYTES).next_multiple_of(BLOCK_BYTES);
         self.buffer.resize(end - FOOTER_BYTES);
         self.meta.bytes = self.written + end as u64;
@@ -459,24 +476,24 @@ impl<D: Disk> TsmWriter<D> {
         Ok(Some(self.meta))
     }
 
-    /// Gives up and removes what was written. A file that cannot be removed is left to the next startup, so that
-    /// the caller can report the error that made it give up.
+    /// Cancels the write and removes the temporary file. If removal fails, the file is left for the next
+    /// startup, so that the caller can report its original error.
     pub async fn abandon(self) -> Result<()> {
         self.file.close().await?;
         ignore_failed_removal(self.disk.remove_file(&temporary_path(&self.path)).await)
     }
 
-    /// Bytes of the file so far.
+    /// Returns the current file size, including buffered bytes.
     pub fn bytes(&self) -> u64 {
         self.offset()
     }
 
-    /// Series with rows so far.
+    /// Returns the number of series with rows written so far.
     pub fn series_count(&self) -> u32 {
         self.meta.series
     }
 
-    /// Bytes of memory that grow with what is written.
+    /// Returns the memory used by the tag postings, the top level and the write buffer.
     pub fn memory_bytes(&self) -> usize {
         self.tags.memory_bytes() + self.top_bytes + WRITE_BYTES
     }
@@ -518,8 +535,8 @@ fn count_values(groups: &[super::block::GroupChunks]) -> u64 {
         .sum()
 }
 
-/// Where the block that starts with row `from` ends: after as many rows as a block may have, or earlier when strings or very
-/// many columns make it heavy.
+/// Returns the end of the block that starts at row `from`. A block has the maximum row count unless long
+/// strings or a large number of columns would make it too large.
 fn block_end(columns: &[(FieldId, &Column)], from: usize, rows: usize) -> usize {
     let mut end = rows.min(from + BLOCK_ROWS_MAX.min(rows_max(columns.len())));
     let strings = columns.iter().filter_map(|(_, column)| match &column.data {

@@ -1,4 +1,4 @@
-//! The blocks of a file: read whole or by their wanted columns, checked, and kept in the core's block cache.
+//! Reads, verifies and caches blocks, either whole or by column.
 
 use std::rc::Rc;
 
@@ -15,24 +15,25 @@ use crate::tsm::block_cache::{BlockBytes, Cached};
 use crate::tsm::index::BlockEntry;
 use crate::tsm::statistics::statistics_of;
 
-/// Bytes of one read of neighbouring blocks at most.
+/// Maximum size of a single read of adjacent blocks.
 const RUN_BYTES_MAX: u64 = 1 << 20;
-/// A block of at most this many bytes is read and kept whole: its columns lie within a few blocks of the disk.
+/// Blocks up to this size are read and cached whole, because their columns span only a few disk blocks.
 const WHOLE_BYTES_MAX: u64 = 32 << 10;
-/// Bytes read at once when the blocks that follow are to be read too: a second read costs about as much as these.
+/// Maximum size of a read that prefetches the following blocks. Transferring this much costs about the same
+/// as a second read.
 const ALONG_BYTES_MAX: u64 = 32 << 10;
-/// Chunks of a block this far apart are still read at once: a seek costs more.
+/// Reads are coalesced across gaps up to this size, because a seek would cost more.
 const GAP_BYTES_MAX: usize = 64 << 10;
 
 impl<D: Disk> TsmReader<D> {
-    /// The chunk table of a block.
+    /// Returns a block's chunk table, and its data if the block is inline.
     pub fn chunks(&self, block: &BlockEntry) -> Result<(Vec<GroupChunks>, Vec<u8>)> {
         let (groups, data) = self.damaged(block.page_offset(), block.chunks())?;
         Ok((groups, data.to_vec()))
     }
 
-    /// What the entry knows of the block's columns. No read; of small blocks that live in their page, statistics are made
-    /// from the values.
+    /// Returns the metadata of a block's columns without any I/O. For small inline blocks, the statistics are
+    /// computed from the values.
     pub fn summaries(&self, block: &BlockEntry) -> Result<Vec<ColumnSummary>> {
         let (groups, data) = self.damaged(block.page_offset(), block.chunks())?;
         let mut summaries = Vec::new();
@@ -55,14 +56,16 @@ impl<D: Disk> TsmReader<D> {
         Ok(summaries)
     }
 
-    /// Rows of a block with the wanted columns: one read for what is not in the cache. Rows in which none of the wanted
-    /// columns has a value may be missing or there; without any wanted column in the block there are none.
+    /// Reads the selected columns of a block, using the block cache where possible.
+    ///
+    /// Rows in which all selected columns are null may or may not be returned. If the block has none of the
+    /// columns, the result is empty.
     pub async fn read_block(&self, block: &BlockEntry, wanted: Wanted<'_>) -> Result<BlockRows> {
         self.read_first(std::slice::from_ref(block), wanted).await
     }
 
-    /// As [`Self::read_block`], of the first of `blocks`, which are of one series and in order. The others will be wanted
-    /// too: when there is a read, some of them come along into the cache.
+    /// Reads the first of `blocks` like [`Self::read_block`]. On a cache miss, also prefetches some of the
+    /// others. The blocks must belong to one series and be in order.
     pub async fn read_first(&self, blocks: &[BlockEntry], wanted: Wanted<'_>) -> Result<BlockRows> {
         let Some(block) = blocks.first() else { return Ok(BlockRows::default()) };
         if block.is_inline {
@@ -85,12 +88,13 @@ impl<D: Disk> TsmReader<D> {
                 return Ok(&[][..]);
             }
             let found = chunks.binary_search_by_key(&chunk.at, |(at, _)| *at);
-            found.map(|at| &*chunks[at].1).map_err(|_| DecodeError("chunk"))
+            found.map(|at| &*chunks[at].1).map_err(|_| DecodeError("block: missing chunk"))
         });
         self.damaged(block.data_at, decoded)
     }
 
-    /// The data of the first of `blocks`; what is read along goes into the cache, unchecked like the first.
+    /// Returns the data of the first of `blocks`, and prefetches adjacent blocks into the cache. None of the
+    /// data is verified yet.
     async fn whole(&self, blocks: &[BlockEntry]) -> Result<Rc<BlockBytes>> {
         let inner = &*self.inner;
         let first = &blocks[0];
@@ -109,17 +113,17 @@ impl<D: Disk> TsmReader<D> {
             (end, count) = (next_end, count + 1);
         }
         let bytes = self.read(first.data_at, (end - first.data_at) as usize).await?;
-        let mut wanted = None;
+        let mut first_block = None;
         for block in &blocks[..count] {
             let at = (block.data_at - first.data_at) as usize;
             let whole = BlockBytes::read(&bytes[at..at + block.data_length as usize]);
             inner.cache.put(inner.cache_file, block.data_at, Cached::Block(whole.clone()));
-            wanted.get_or_insert(whole);
+            first_block.get_or_insert(whole);
         }
-        wanted.ok_or_else(|| Error::Invalid("BUG: no block to read".to_owned()))
+        first_block.ok_or_else(|| Error::Invalid("BUG: no block to read".to_owned()))
     }
 
-    /// Checks the chunks that are wanted of a block, each at its first use.
+    /// Verifies the selected chunks of a block, skipping those that were verified earlier.
     fn check_wanted(
         &self,
         block: &BlockEntry,
@@ -153,7 +157,7 @@ impl<D: Disk> TsmReader<D> {
         Ok(())
     }
 
-    /// The checked bytes of the chosen chunks, by their place in the block.
+    /// Returns the verified bytes of the chosen chunks, sorted by offset within the block.
     async fn fetch(
         &self,
         block: &BlockEntry,
@@ -172,7 +176,7 @@ impl<D: Disk> TsmReader<D> {
                 _ => missing.push(chunk),
             }
         }
-        // Chunks come in the order of their places: each run of near ones is one read.
+        // The chunks are ordered by offset, so each run of nearby chunks takes one read.
         for run in missing.chunk_by(|a, b| b.at - (a.at + a.length) <= GAP_BYTES_MAX) {
             let start = run[0].at;
             let end = run[run.len() - 1].at + run[run.len() - 1].length;
@@ -194,12 +198,12 @@ impl<D: Disk> TsmReader<D> {
 
     fn check_chunk(&self, block: &BlockEntry, chunk: &Chunk, bytes: &[u8]) -> Result<()> {
         if chunk.crc.is_some_and(|crc| !checksum::is(bytes, crc)) {
-            return Err(self.corrupted(block.data_at + chunk.at as u64, "chunk: checksum"));
+            return Err(self.corrupted(block.data_at + chunk.at as u64, "chunk: checksum mismatch"));
         }
         Ok(())
     }
 
-    /// Checks every chunk of a block whose data is `bytes`.
+    /// Verifies every chunk of a block, given its data.
     fn check_block(&self, block: &BlockEntry, bytes: &[u8]) -> Result<()> {
         let (groups, _) = self.damaged(block.page_offset(), block.chunks())?;
         for group in &groups {
@@ -211,7 +215,7 @@ impl<D: Disk> TsmReader<D> {
         Ok(())
     }
 
-    /// The whole data of a block as it stands, checked: for copying.
+    /// Returns a block's verified data without decoding it, for copying to another file.
     pub async fn read_block_bytes(&self, block: &BlockEntry) -> Result<Vec<u8>> {
         if block.is_inline {
             return Ok(self.chunks(block)?.1);
@@ -221,8 +225,8 @@ impl<D: Disk> TsmReader<D> {
         Ok(bytes)
     }
 
-    /// As [`Self::read_block_bytes`] of the first blocks that lie close enough together for one read; at least one. Give
-    /// blocks in file order.
+    /// Returns the verified data of as many leading `blocks` as fit in one read, and at least one. The blocks
+    /// must be in file order.
     pub async fn read_run_bytes(&self, blocks: &[BlockEntry]) -> Result<Vec<Vec<u8>>> {
         let Some(first) = blocks.iter().find(|block| !block.is_inline) else {
             return blocks.iter().map(|block| Ok(self.chunks(block)?.1)).collect();
@@ -257,7 +261,8 @@ impl<D: Disk> TsmReader<D> {
         Ok(run)
     }
 
-    /// Rows of the first of `blocks` that lie close enough together for one read; at least one. Give blocks in file order.
+    /// Decodes as many leading `blocks` as fit in one read, and at least one. The blocks must be in file
+    /// order.
     pub async fn read_blocks(&self, blocks: &[BlockEntry], wanted: Wanted<'_>) -> Result<Vec<BlockRows>> {
         let inline = blocks.iter().take_while(|block| block.is_inline);
         let inline: Vec<BlockRows> =
@@ -269,26 +274,26 @@ impl<D: Disk> TsmReader<D> {
         run.iter().zip(blocks).map(|(bytes, block)| self.decode_block(block, bytes, wanted)).collect()
     }
 
-    /// Rows of a block that stands in its index page.
+    /// Decodes an inline block.
     pub(super) fn decode_inline(&self, block: &BlockEntry, wanted: Wanted<'_>) -> Result<BlockRows> {
         let (groups, bytes) = self.damaged(block.page_offset(), block.chunks())?;
         let decoded = decode_chosen(&choose(&groups, wanted), |chunk| {
-            bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("chunk"))
+            bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("block: chunk is out of bounds"))
         });
         self.damaged(block.page_offset(), decoded)
     }
 
-    /// Rows of a block whose checked data is `bytes`.
+    /// Decodes a block from its already verified data.
     pub fn decode_block(&self, block: &BlockEntry, bytes: &[u8], wanted: Wanted<'_>) -> Result<BlockRows> {
         let (groups, _) = self.damaged(block.page_offset(), block.chunks())?;
         let decoded = decode_chosen(&choose(&groups, wanted), |chunk| {
-            bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("chunk"))
+            bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("block: chunk is out of bounds"))
         });
         self.damaged(if block.is_inline { block.page_offset() } else { block.data_at }, decoded)
     }
 }
 
-/// The groups that have wanted columns, with those columns.
+/// Returns the groups that contain selected columns, each with those columns.
 fn choose<'a>(groups: &'a [GroupChunks], wanted: Wanted<'_>) -> Vec<(&'a GroupChunks, Vec<&'a ColumnChunk>)> {
     groups
         .iter()

@@ -1,4 +1,4 @@
-//! Walking the series of a file in key order, page by page.
+//! Iterates over the series of a file in key order, one index page at a time.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,15 +10,15 @@ use crate::error::Result;
 use crate::model::TimeRange;
 use crate::tsm::index::IndexPage;
 
-/// Walks the series of a file in key order. Owns a handle of the file.
+/// A cursor over the series of a file, in key order. It holds its own handle to the file.
 pub struct SeriesCursor<D: Disk> {
     reader: TsmReader<D>,
     is_cached: bool,
-    /// Pages from the next one on that were read along with the last.
+    /// Prefetched pages, starting with the next one.
     ahead: VecDeque<Rc<IndexPage>>,
     page_at: usize,
     page: Option<Rc<IndexPage>>,
-    /// Where the next series stands in the page, and its number there.
+    /// The byte offset and index of the next series within the page.
     at: usize,
     in_page: u32,
     key: Vec<u8>,
@@ -27,12 +27,12 @@ pub struct SeriesCursor<D: Disk> {
 }
 
 impl<D: Disk> TsmReader<D> {
-    /// A cursor over all series that reads each page once and leaves the block cache to others.
+    /// Returns a cursor over all series that reads each page once and bypasses the block cache.
     pub fn walk(&self) -> SeriesCursor<D> {
         SeriesCursor { is_cached: false, ..self.cursor(b"") }
     }
 
-    /// A cursor over the series from the first key of at least `from` on.
+    /// Returns a cursor that starts at the first series whose key is at least `from`.
     pub fn cursor(&self, from: &[u8]) -> SeriesCursor<D> {
         SeriesCursor {
             is_cached: true,
@@ -48,15 +48,15 @@ impl<D: Disk> TsmReader<D> {
         }
     }
 
-    /// One series, when the file has it. Of a series that fills many pages, blocks in pages outside of `time` are left
-    /// out; others are not filtered.
+    /// Looks up a series by key. If the series spans many pages, those outside `time` are skipped, but
+    /// individual blocks are not filtered.
     pub async fn find(&self, key: &[u8], time: TimeRange) -> Result<Option<SeriesEntry>> {
         let mut cursor = self.cursor(key);
         cursor.time = time;
         Ok(cursor.next().await?.filter(|series| series.key == key))
     }
 
-    /// The series at a position.
+    /// Looks up a series by position.
     pub async fn series_at(&self, position: u32, time: TimeRange) -> Result<Option<SeriesEntry>> {
         let Some(page_at) = self.inner.top.page_at(position) else { return Ok(None) };
         let mut cursor = self.cursor(b"");
@@ -67,34 +67,35 @@ impl<D: Disk> TsmReader<D> {
 }
 
 impl<D: Disk> SeriesCursor<D> {
-    /// The next series; `None` at the end.
+    /// Returns the next series, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<SeriesEntry>> {
         let mut series = SeriesEntry::default();
         Ok(self.next_into(&mut series).await?.then_some(series))
     }
 
-    /// As [`Self::next`], into a series whose memory serves again; false at the end.
+    /// Reads the next series into `series`, reusing its buffers. Returns false at the end.
     pub async fn next_into(&mut self, series: &mut SeriesEntry) -> Result<bool> {
         let Some((page, entries)) = self.step(series).await? else { return Ok(false) };
         self.list(&page, entries, series).await?;
         Ok(true)
     }
 
-    /// Leaves out the index page at hand, which cannot be read: for whoever saves what else a damaged file has. Only a cursor that reads
-    /// page by page ([`TsmReader::cursor`]) misses nothing but that page.
+    /// Skips the current index page, so that the rest of a corrupt file can be salvaged. Only a cursor from
+    /// [`TsmReader::cursor`], which reads one page at a time, is guaranteed to lose no other page.
     pub fn skip_page(&mut self) {
         self.next_page();
     }
 
-    /// As [`Self::next_into`], its blocks not listed; `None` at the end.
+    /// Reads the next series' key and position into `series`, and returns its block entries undecoded.
+    /// Returns `None` at the end.
     pub async fn next_unlisted(&mut self, series: &mut SeriesEntry) -> Result<Option<UnlistedBlocks>> {
         let Some((page, entries)) = self.step(series).await? else { return Ok(None) };
         let rest = if entries.end < page.series_end() { None } else { self.skip_rest(series).await? };
         Ok(Some(UnlistedBlocks { page, entries, rest }))
     }
 
-    /// Goes behind the blocks of a series that ends the page at hand; where they stand, if there are any in the next
-    /// pages.
+    /// Skips the remaining entries of the last series in the current page. Returns their location if the
+    /// series continues in later pages.
     async fn skip_rest(&mut self, series: &SeriesEntry) -> Result<Option<Rc<RestOfBlocks>>> {
         let pages = &self.reader.inner.top.pages;
         let goes_on = |at: usize| pages.get(at).is_some_and(|page| page.continues);
@@ -116,14 +117,16 @@ impl<D: Disk> SeriesCursor<D> {
         Ok(Some(Rc::new(RestOfBlocks { between, page, entries })))
     }
 
-    /// The entries of a series that goes on in this page, just loaded, and where the next series stands.
+    /// Reads the continuation of `series` at the start of a newly loaded page. Returns the byte range of its
+    /// entries and the offset of the next series.
     fn step_on(&mut self, page: &IndexPage, series: &SeriesEntry) -> Result<(Range<usize>, usize)> {
         let step = self.reader.damaged(page.offset, page.step(self.at, &mut self.key))?;
         step.filter(|_| self.key == series.key)
-            .ok_or_else(|| self.reader.corrupted(page.offset, "index page: another series goes on here"))
+            .ok_or_else(|| self.reader.corrupted(page.offset, "index page: continuation key mismatch"))
     }
 
-    /// Goes to the next series: its key, its position, and where its entries stand.
+    /// Advances to the next series and sets its key and position. Returns its page and the byte range of its
+    /// entries.
     async fn step(&mut self, series: &mut SeriesEntry) -> Result<Option<(Rc<IndexPage>, Range<usize>)>> {
         series.blocks.clear();
         loop {
@@ -156,7 +159,7 @@ impl<D: Disk> SeriesCursor<D> {
         if is_last { self.go_on(series).await } else { Ok(()) }
     }
 
-    /// Adds the blocks of a series that goes on in the next pages.
+    /// Appends the blocks of a series that continues in the following pages.
     async fn go_on(&mut self, series: &mut SeriesEntry) -> Result<()> {
         self.next_page();
         loop {
@@ -165,7 +168,7 @@ impl<D: Disk> SeriesCursor<D> {
             if !entry.continues {
                 return Ok(());
             }
-            // A page of nothing but this series, outside of the wanted time, need not be read.
+            // Skip pages that hold only this series and are outside the requested time range.
             if entry.series == 0 && (entry.max_time < self.time.start || entry.min_time >= self.time.end) {
                 self.next_page();
                 continue;
@@ -218,7 +221,7 @@ impl<D: Disk> SeriesCursor<D> {
     }
 
     fn next_page(&mut self) {
-        // A page that was passed over unread was read ahead all the same.
+        // The page was skipped without being loaded, so discard its prefetched copy.
         if self.page.take().is_none() {
             self.ahead.pop_front();
         }

@@ -1,4 +1,4 @@
-//! Walking the values of a tag key in a file, in order, page by page: whoever walks may wait between two of them.
+//! Iterates over the values of a tag key in a file, one page at a time. The caller may await between values.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -12,24 +12,25 @@ use crate::tsm::KEY_PREFIX_BYTES;
 use crate::tsm::schema::Schema;
 use crate::tsm::tag_page::{TagPage, take_entry};
 
-/// The values of a tag key, ascending. Owns a handle of the file.
+/// A cursor over the values of a tag key, in ascending order. It holds its own handle to the file.
 pub struct TagValues<D: Disk> {
     reader: TsmReader<D>,
     schema: Rc<Schema>,
-    /// How the keys of the values begin.
+    /// The prefix shared by all entries of this tag key.
     prefix: [u8; KEY_PREFIX_BYTES],
     page: Rc<TagPage>,
-    /// The page after that one.
+    /// Index of the page after `page`.
     next_page: usize,
-    /// Where the next value stands in the page.
+    /// Offset of the next entry within the page.
     at: usize,
     key: Vec<u8>,
-    /// Where the positions of the value stand in the page.
+    /// Byte range of the current value's posting list within the page.
     positions: Range<usize>,
 }
 
 impl<D: Disk> TsmReader<D> {
-    /// The values of a tag key; none when no series of the measurement has the key.
+    /// Returns a cursor over the values of a tag key. It is empty if no series of the measurement has the
+    /// key.
     pub async fn tag_values(&self, measurement: &[u8], key: &[u8]) -> Result<TagValues<D>> {
         let schema = self.schema().await?;
         let (prefix, next_page) = match tag_prefix(&schema, measurement, key) {
@@ -73,20 +74,21 @@ impl<D: Disk> TagValues<D> {
         Ok(Some(&self.key[KEY_PREFIX_BYTES..]))
     }
 
-    /// Appends the positions that have the value, ascending.
+    /// Appends the positions of the series that have the current value, in ascending order.
     pub fn positions(&self, out: &mut Positions) -> Result<()> {
         let bytes = &self.page.bytes[self.positions.clone()];
         let series = self.reader.meta().series;
         self.damaged(EncodedPositions { bytes, series }.decode(out))
     }
 
-    /// Goes on to the next entry of the page: whether it is a value of the tag key. Behind the last all pages are passed.
+    /// Advances to the page's next entry and returns whether it belongs to the tag key. After the key's last
+    /// entry, moves the cursor to the end of all pages.
     fn step(&mut self) -> Result<bool, DecodeError> {
         let mut rest = &self.page.bytes[self.at..];
         let positions = take_entry(&mut rest, &mut self.key)?;
         self.at = self.page.bytes.len() - rest.len();
         self.positions = self.at - positions.len()..self.at;
-        let head = self.key.get(..KEY_PREFIX_BYTES).ok_or(DecodeError("tag page"))?;
+        let head = self.key.get(..KEY_PREFIX_BYTES).ok_or(DecodeError("tag page: key is too short"))?;
         if head > &self.prefix[..] {
             (self.at, self.next_page) = (self.page.bytes.len(), self.schema.tag_pages.len());
         }
