@@ -1,4 +1,4 @@
-//! A sealed cache generation as the newest input of a merge: its series in key order, each with its rows.
+//! Reads a sealed cache generation as the newest input of a compaction.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -9,27 +9,27 @@ use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::model::{Rows, Version};
 use crate::pace::Pace;
 
-/// What is read of each series.
+/// Selects all rows and fields of a series, including versions.
 const PART: Part<'static> = Part { with_versions: true, ..Part::ALL };
 
-/// See the head of this file.
+/// A cursor over the series of a sealed cache generation, in key order.
 pub(super) struct CacheLane {
     index: Rc<RefCell<ActiveIndex>>,
     sealed: Rc<RefCell<Cache>>,
     sorted: Rc<Vec<SeriesPosition>>,
-    /// Positions of `sorted` that are done, the series at hand among them.
+    /// Index in `sorted` of the series after the current one.
     at: usize,
-    /// Of the series at hand, and how far its rows are read; `None` when there is none.
+    /// The current series' key and read position. `walk` is `None` if there is no current series.
     key: Vec<u8>,
     walk: Option<Walk>,
-    /// What was read and not taken yet.
+    /// Rows that have been read but not yet returned.
     rows: ReusedRows,
-    /// The last rows of the series were taken.
+    /// True once the last rows of the current series have been returned.
     is_taken: bool,
 }
 
 impl CacheLane {
-    /// Begins with the first series.
+    /// Creates a cursor positioned at the first series.
     pub async fn open(index: Rc<RefCell<ActiveIndex>>, sealed: Rc<RefCell<Cache>>, pace: &Pace) -> Self {
         let sorted = sorted_positions(&index, pace).await;
         let (key, rows) = Default::default();
@@ -38,7 +38,7 @@ impl CacheLane {
         lane
     }
 
-    /// Goes to the next series that has rows.
+    /// Advances to the next series that has rows.
     pub async fn advance(&mut self, pace: &Pace) {
         (self.walk, self.is_taken) = (None, false);
         while let Some(&position) = self.sorted.get(self.at) {
@@ -52,7 +52,7 @@ impl CacheLane {
         }
     }
 
-    /// Begins to read a series, if it has rows.
+    /// Starts reading a series. Returns `None` if it has no rows.
     fn begin(&mut self, position: SeriesPosition) -> Option<Walk> {
         let index = self.index.borrow();
         let walk = self.sealed.borrow().begin_reading(&index, position, PART, &mut self.rows)?;
@@ -67,23 +67,23 @@ impl CacheLane {
         }
     }
 
-    /// Key of the series at hand.
+    /// Returns the key of the current series.
     pub fn key(&self) -> Option<&Vec<u8>> {
         self.walk.is_some().then_some(&self.key)
     }
 
-    /// All rows of the series at hand, if they are few.
+    /// Returns all rows of the current series if they fit in a single chunk.
     pub fn all_rows(&self) -> Option<&Rows> {
         let is_read = self.walk.as_ref().is_some_and(Walk::is_at_end);
         (is_read && !self.is_taken && !self.rows.has_piece()).then_some(&*self.rows)
     }
 
-    /// Time of the next row of the series at hand.
+    /// Returns the timestamp of the current series' next row.
     pub fn next_time(&self) -> Option<i64> {
         self.rows.first_time().filter(|_| self.walk.is_some() && !self.is_taken)
     }
 
-    /// The next rows of the series at hand, in time order and merged.
+    /// Returns the next chunk of the current series, sorted by time and deduplicated.
     pub async fn take_rows(&mut self, pace: &Pace) -> Rows {
         match self.rows.take_piece() {
             Some(piece) => {
@@ -99,17 +99,17 @@ impl CacheLane {
         }
     }
 
-    /// About the memory in use, in bytes.
+    /// Returns the approximate memory usage in bytes.
     pub fn bytes(&self) -> u64 {
         self.rows.bytes()
     }
 
-    /// Whether rows may have their versions.
+    /// Returns whether rows may carry versions.
     pub fn keeps_versions(&self) -> bool {
         self.sealed.borrow().versions_kept().is_some()
     }
 
-    /// Least and greatest version of the batches in it.
+    /// Returns the minimum and maximum version of the batches in the generation.
     pub fn versions(&self) -> (Version, Version) {
         self.sealed.borrow().versions()
     }

@@ -1,4 +1,4 @@
-//! The TSM files of a shard as readers see them: opened when first needed, kept on disk as long as someone holds them.
+//! Shared handles to a shard's TSM files. Files are opened on first use.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -9,14 +9,14 @@ use crate::error::Result;
 use crate::model::TimeRange;
 use crate::tsm::{BlockCache, TsmReader};
 
-/// One file of a shard. Held by the shard and by views; removed from the disk when a compaction has replaced it and the
-/// last view is gone.
+/// A TSM file of a shard, shared by the shard and its views. After a compaction replaces the file, it stays
+/// on disk until the last view is dropped.
 pub struct ShardFile<D: Disk> {
     pub entry: FileEntry,
     opening: Rc<Opening<D>>,
 }
 
-/// How a file is opened, whatever its standing among the others becomes.
+/// A lazily opened reader. It is shared so that it survives changes to the file's manifest entry.
 struct Opening<D: Disk> {
     path: String,
     disk: D,
@@ -32,7 +32,7 @@ impl<D: Disk> Drop for Opening<D> {
 
 pub(crate) const SUFFIX: &str = ".tsm";
 
-/// The name of a file inside its shard's folder.
+/// Returns the name of the file with this ID within the shard directory.
 pub fn file_name(id: u64) -> String {
     format!("{id:09}{SUFFIX}")
 }
@@ -48,17 +48,18 @@ impl<D: Disk> ShardFile<D> {
         Self { entry, opening: Rc::new(opening) }
     }
 
-    /// The same file, of which the manifest says something else now.
+    /// Returns a handle to the same file with an updated manifest entry.
     pub(crate) fn with_entry(&self, entry: FileEntry) -> Self {
         Self { entry, opening: self.opening.clone() }
     }
 
-    /// A span that holds all its timestamps.
+    /// Returns a range that covers all timestamps in the file.
     pub fn time_range(&self) -> TimeRange {
         TimeRange::new(self.entry.time_min, self.entry.time_max.saturating_add(1))
     }
 
-    /// The open file. Two who ask at once may both open it; one of the two is kept.
+    /// Returns the file's reader, opening the file if necessary. Concurrent callers may each open it, but
+    /// only the first reader is retained.
     pub async fn reader(&self) -> Result<TsmReader<D>> {
         let opening = &*self.opening;
         if let Some(reader) = opening.reader.borrow().as_ref() {
@@ -68,7 +69,7 @@ impl<D: Disk> ShardFile<D> {
         Ok(opening.reader.borrow_mut().get_or_insert(reader).clone())
     }
 
-    /// The open file, or one that is open for the asker alone.
+    /// Returns the shared reader if the file is open. Otherwise opens a reader without retaining it.
     pub(crate) async fn reader_for_once(&self) -> Result<TsmReader<D>> {
         let opening = &*self.opening;
         if let Some(reader) = opening.reader.borrow().as_ref() {
@@ -90,7 +91,7 @@ impl<D: Disk> ShardFile<D> {
         Rc::strong_count(self) > 1 || Rc::strong_count(&self.opening) > 1
     }
 
-    /// Closes the file unless it is being read; it is opened again when needed.
+    /// Closes the file unless it is being read. It is reopened on demand.
     pub(crate) async fn close(&self) {
         let reader = self.opening.reader.borrow_mut().take();
         if let Some(reader) = reader {

@@ -1,5 +1,5 @@
-//! One input file of a merge: its series in key order, some read ahead. Series that are done give their memory to those
-//! read next.
+//! Reads an input file of a compaction in series key order, with read-ahead. The buffers of finished series
+//! are reused.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -12,12 +12,12 @@ use crate::model::versions::is_version;
 use crate::model::{Field, Rows, Version};
 use crate::tsm::{BlockEntry, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
 
-/// About what the entry of a block takes in memory.
+/// Approximate in-memory size of a block entry.
 const BLOCK_ENTRY_BYTES: u64 = 192;
-/// What a series counts for beyond its blocks' data when a stretch is read ahead.
+/// Overhead per series that counts against the read-ahead limit, in addition to its block data.
 const SERIES_BYTES: u64 = 256;
 
-/// See the head of this file.
+/// A read-ahead cursor over one input file of a compaction.
 pub(super) struct Lane<D: Disk> {
     pub id: u64,
     /// See [`FileEntry::floor`](crate::compact::manifest::FileEntry).
@@ -28,19 +28,19 @@ pub(super) struct Lane<D: Disk> {
     pub ahead: VecDeque<Series>,
     spare: Vec<Series>,
     entry: SeriesEntry,
-    /// Bytes of what was read ahead last, used up or not.
+    /// Size of the most recent read-ahead, including the series that have already been consumed.
     pub held_bytes: u64,
     is_at_end: bool,
 }
 
-/// A block, and its data where it was read ahead; that of an inline block never is.
+/// A block entry, with its data if that has been read ahead. Inline blocks are never read ahead.
 pub(super) type Block = (BlockEntry, Option<Vec<u8>>);
 
-/// A series of a lane and its blocks.
+/// A series of an input file and its remaining blocks.
 #[derive(Default)]
 pub(super) struct Series {
     pub key: Vec<u8>,
-    /// In the lane's file.
+    /// The series' position in the input file.
     pub position: u32,
     pub blocks: VecDeque<Block>,
 }
@@ -62,12 +62,12 @@ impl<D: Disk> Lane<D> {
         })
     }
 
-    /// The lane's next series.
+    /// Returns the next series without consuming it.
     pub fn next(&self) -> Option<&Series> {
         self.ahead.front()
     }
 
-    /// Reads ahead when nothing is left; whether it did.
+    /// Refills the read-ahead buffer if it is empty. Returns whether a refill was attempted.
     pub async fn fill(&mut self, read_ahead_bytes: u64, counts: &mut MergeCounts) -> Result<bool> {
         if !self.ahead.is_empty() || self.is_at_end {
             return Ok(false);
@@ -95,7 +95,8 @@ impl<D: Disk> Lane<D> {
         Ok(true)
     }
 
-    /// Reads the data of the blocks ahead. The last one may be far too large: what is beyond is read as it is needed.
+    /// Reads the data of the buffered blocks, up to `read_ahead_bytes`. The last series may be much larger
+    /// than that limit, so its remaining blocks are read on demand.
     async fn read_data(&mut self, read_ahead_bytes: u64, counts: &mut MergeCounts) -> Result<()> {
         let mut taken = 0;
         let mut wanted: Vec<BlockEntry> = Vec::new();
@@ -124,13 +125,14 @@ impl<D: Disk> Lane<D> {
         Ok(())
     }
 
-    /// Takes back a series that is done.
+    /// Stores a finished series so that its buffers can be reused.
     pub fn recycle(&mut self, mut series: Series) {
         series.blocks.clear();
         self.spare.push(series);
     }
 
-    /// Takes the first block of `blocks` with its bytes; reads a run of them when it was not read ahead.
+    /// Removes the first of `blocks` and returns it with its data. If the data was not read ahead, reads it
+    /// together with the blocks that follow.
     pub async fn take_block(
         &self,
         blocks: &mut VecDeque<Block>,
@@ -157,7 +159,7 @@ impl<D: Disk> Lane<D> {
         Ok(blocks.pop_front().and_then(|(block, bytes)| Some((block, bytes?))))
     }
 
-    /// Whether some rows of a block have versions.
+    /// Returns whether any row of the block has a version.
     pub fn has_versions(&self, block: &BlockEntry) -> bool {
         let mut columns = block.shape().groups.iter().flatten();
         self.reader.meta().has_versions

@@ -1,20 +1,25 @@
-//! Which files are a shard's, which deletes mask them, and up to where WALs are in them: one small file per shard.
+//! The shard manifest: a small file that lists the shard's TSM files, the tombstones that mask them, and the
+//! last WAL sequence numbers that they contain.
 //!
-//! It is switched whole: written beside under another name, synced, renamed, folder synced. Killed at any byte, the next
-//! start finds the old manifest or the new one. Files are written before the manifest that names them and removed after
-//! the one that no longer does; what it does not name is rubbish.
+//! The manifest is replaced atomically: it is written under a temporary name, synced and renamed, and then
+//! the directory is synced. After a crash at any point, startup finds either the old or the new manifest. A
+//! TSM file is written before the first manifest that lists it, and removed only after a manifest that omits
+//! it. Unlisted files are therefore garbage.
 //!
-//!     0  "TMMF"
-//!     4  u32  format: 1, or 2 with what is said of it below
-//!     8  u32  length of what follows the checksum
-//!    12  u32  crc32c of it
-//!    16  varint next file id
-//!        varint files, oldest first: varint id, u8 level, varint bytes, varint rows, zigzag first time, zigzag last time
-//!        varint tombstones: predicate, varint files, varint ids each as difference to the one before
-//!        varint WALs: varint WAL id, varint sequence up to which this shard's entries are in the files
-//!        format 2, per file: u8 has versions, [the least and the greatest of them], floor
-//!                  and at last: the version before which everything is here
-//!                  versions are varint clock, varint node
+//! ```text
+//!  0  "TMMF"
+//!  4  u32     format: 1, or 2 if the version section is present
+//!  8  u32     body length
+//! 12  u32     crc32c of the body
+//! 16  varint  next file ID
+//!     varint  file count; per file, oldest first: varint ID, u8 level, varint bytes, varint rows,
+//!             zigzag min time, zigzag max time
+//!     varint  tombstone count; per tombstone: predicate, varint file count, delta-encoded varint file IDs
+//!     varint  WAL count; per WAL: varint ID, varint last sequence number contained in the files
+//! version section (format 2 only; a version is varint clock, varint node)
+//!     per file: u8 has versions, [min version, max version], floor version
+//!     watermark version
+//! ```
 
 use crate::checksum;
 use crate::compact::tombstone::{Predicate, Tombstone, take_byte};
@@ -25,53 +30,55 @@ use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
 
 const MAGIC: &[u8; 4] = b"TMMF";
 const FORMAT: u32 = 1;
-/// Other nodes have copies of the shard.
+/// The format that includes versions, used by replicated shards.
 const FORMAT_VERSIONS: u32 = 2;
 const HEADER_BYTES: usize = 16;
-/// Largest manifest read; larger is damage. A file takes some 30 B, a tombstone what its predicate does.
+/// A manifest larger than this is treated as corrupt. A file entry takes about 30 bytes, and a tombstone
+/// about as much as its predicate.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 
 /// One TSM file of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileEntry {
-    /// Names the file; never used twice in a shard.
+    /// Determines the file name. IDs are never reused within a shard.
     pub id: u64,
-    /// A shard's only file becomes full without being written again.
+    /// The compaction level. A shard's only file can be promoted to `LEVEL_FULL` without being rewritten.
     pub level: u8,
     pub bytes: u64,
     pub rows: u64,
-    /// First and last timestamp, both inside.
+    /// Minimum and maximum timestamp, both inclusive.
     pub time_min: i64,
     pub time_max: i64,
-    /// Between which ones versions of its rows lie; `None`: they have none.
+    /// Lower and upper bound of the row versions, or `None` if no row has a version.
     pub versions: Option<(Version, Version)>,
-    /// Rows without a version are newer than this one, and older than all greater ones.
+    /// Rows without a version are ordered after this version and before every greater one.
     pub floor: Version,
 }
 
 impl FileEntry {
-    /// Whether its rows have versions, all less than this one.
+    /// Returns whether the file has row versions and all of them are below `version`.
     pub(crate) fn has_versions_before(&self, version: Version) -> bool {
         self.versions.is_some_and(|(_, max)| max < version)
     }
 }
 
-/// See the module's head.
+/// The contents of a shard's manifest file.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Manifest {
     pub next_file: u64,
-    /// Oldest first: of equal timestamps the later file wins.
+    /// Oldest first. For equal timestamps, the later file wins.
     pub files: Vec<FileEntry>,
-    /// Predicates and the ids of the files they mask, ascending.
+    /// Each delete predicate with the IDs of the files that it masks, in ascending order.
     pub tombstones: Vec<(Predicate, Vec<u64>)>,
-    /// (WAL id, sequence): entries of this shard up to it need no replay.
+    /// Pairs of WAL ID and sequence number. This shard's entries up to that number need no replay.
     pub replayed: Vec<(u64, u64)>,
-    /// A write of a lesser version that comes has been here: its rows may have lost their versions since, or are deleted.
+    /// All writes below this version have already been applied, so any that arrives again is a duplicate. Its
+    /// rows may since have been deleted or stripped of their versions.
     pub settled: Version,
 }
 
 impl Manifest {
-    /// The highest sequence of a WAL whose entries are in the files; 0 when none is known.
+    /// Returns the highest sequence number of the WAL that the files contain, or 0 if none is recorded.
     pub fn replayed_up_to(&self, wal_id: u64) -> u64 {
         self.replayed.iter().find(|(id, _)| *id == wal_id).map_or(0, |(_, sequence)| *sequence)
     }
@@ -110,7 +117,7 @@ impl Manifest {
             put_varint(&mut body, *wal_id);
             put_varint(&mut body, *sequence);
         }
-        // Where no file has any, nothing is told by floors.
+        // Floors only matter when some file has versions.
         let has_versions = self.settled > (0, 0) || self.files.iter().any(|file| file.versions.is_some());
         let format = if has_versions { FORMAT_VERSIONS } else { FORMAT };
         for file in self.files.iter().filter(|_| has_versions) {
@@ -134,27 +141,27 @@ impl Manifest {
         bytes
     }
 
-    /// Reads a manifest; bytes behind it are ignored. The error says what is wrong and where.
+    /// Decodes a manifest, ignoring trailing bytes. An error holds the byte offset and a description.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, (u64, &'static str)> {
-        let header = bytes.get(..HEADER_BYTES).ok_or((0, "shorter than its header"))?;
+        let header = bytes.get(..HEADER_BYTES).ok_or((0, "truncated manifest header"))?;
         if &header[..4] != MAGIC {
-            return Err((0, "not a manifest"));
+            return Err((0, "not a manifest file"));
         }
         let u32_at =
             |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         let format = u32_at(4);
         if ![FORMAT, FORMAT_VERSIONS].contains(&format) {
-            return Err((4, "unknown format"));
+            return Err((4, "unsupported manifest format"));
         }
         let body = bytes
             .get(HEADER_BYTES..HEADER_BYTES + u32_at(8) as usize)
-            .ok_or((8, "shorter than its length says"))?;
+            .ok_or((8, "truncated manifest body"))?;
         if !checksum::is(body, u32_at(12)) {
-            return Err((12, "checksum"));
+            return Err((12, "manifest checksum mismatch"));
         }
         let mut rest = body;
         let manifest = Self::take(&mut rest, format).filter(|_| rest.is_empty());
-        manifest.ok_or((HEADER_BYTES as u64, "malformed body"))
+        manifest.ok_or((HEADER_BYTES as u64, "malformed manifest body"))
     }
 
     fn take(bytes: &mut &[u8], format: u32) -> Option<Self> {
@@ -198,14 +205,15 @@ impl Manifest {
         Some(manifest)
     }
 
-    /// The manifest of the shard in `folder`, which lists `entries`; an empty one when there is none yet.
+    /// Reads the manifest of the shard in `dir`, given the directory listing `entries`. Returns an empty
+    /// manifest if none exists yet.
     pub async fn read<D: Disk>(disk: &D, folder: &str, entries: &[DirEntry]) -> Result<Self> {
         let Some(entry) = entries.iter().find(|entry| entry.name == "manifest") else {
             return Ok(Self { next_file: 1, ..Self::default() });
         };
         let path = format!("{folder}/manifest");
         if entry.length > MANIFEST_BYTES_MAX {
-            return Err(Error::Corrupted { file: path, offset: 0, what: "manifest is too long".to_owned() });
+            return Err(Error::Corrupted { file: path, offset: 0, what: "manifest is too large".to_owned() });
         }
         let file = disk.open(&path, OpenMode::Read).await?;
         let bytes = file.read_at(0, entry.length as usize).await;
@@ -217,14 +225,14 @@ impl Manifest {
         })
     }
 
-    /// Makes this the manifest of the shard in `folder`. Durable when it answers.
+    /// Atomically replaces the manifest of the shard in `dir`. The change is durable on return.
     pub async fn switch<D: Disk>(&self, disk: &D, folder: &str) -> Result<()> {
         let mut buffer = AlignedBuffer::new();
         buffer.extend_from_slice(&self.to_bytes());
         buffer.pad();
         let beside = format!("{folder}/manifest.new");
         let file = disk.open(&beside, OpenMode::WriteDurable).await?;
-        // An earlier attempt may have left a longer one.
+        // An earlier attempt may have left a longer file, so truncate after writing.
         let length = buffer.len() as u64;
         let written = file.write_at(0, buffer).await.map(drop);
         let cut = file.truncate(length).await;
@@ -235,7 +243,7 @@ impl Manifest {
         disk.sync_dir(folder).await
     }
 
-    /// The tombstones, compiled.
+    /// Compiles the predicates into tombstones that can be matched against series keys.
     pub fn compile_tombstones(&self) -> Result<Vec<std::rc::Rc<Tombstone>>> {
         self.tombstones
             .iter()
@@ -284,9 +292,9 @@ mod tests {
         assert_eq!(Manifest::from_bytes(&settled.to_bytes()), Ok(settled));
         let bytes = manifest().to_bytes();
         assert_eq!(Manifest::from_bytes(&bytes), Ok(manifest()));
-        assert_eq!(bytes[4], 1, "without versions it is what earlier releases read");
+        assert_eq!(bytes[4], 1, "a manifest without versions must use format 1");
         for at in 0..bytes.len() {
-            assert!(Manifest::from_bytes(&bytes[..at]).is_err(), "cut at {at}");
+            assert!(Manifest::from_bytes(&bytes[..at]).is_err(), "truncated at {at}");
             for bit in 0..8 {
                 let mut changed = bytes.clone();
                 changed[at] ^= 1 << bit;

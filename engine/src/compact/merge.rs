@@ -1,16 +1,18 @@
-//! Several neighbouring files → one, minus what tombstones mask, in steps.
+//! Incrementally merges adjacent TSM files into one, dropping the rows that tombstones mask.
 //!
-//! 1. The files' series are walked together in the order of their keys.
-//! 2. A series of one small block per file is put together in small.rs. Else a series' blocks are taken in the order of their
-//!    first times. A block that no other overlaps, no tombstone touches and that is nearly half full or more is copied as it
-//!    stands; so is a smaller one between two such.
-//! 3. All others are decoded and gathered; what lies before the next block's first time is final: of equal timestamps
-//!    the later file's field has won, or the greater version where rows have any. Final rows are written in full blocks, so that
-//!    small blocks grow together.
+//! 1. The series of all inputs are visited in key order.
+//! 2. A series with one small block per file takes the fast path in `small.rs`. Otherwise its blocks are
+//!    processed in order of start time. A block is copied without decoding if it overlaps no other block or
+//!    tombstone and is nearly half full or more. A smaller block is also copied if it has no small neighbor
+//!    to be merged with.
+//! 3. All other blocks are decoded and buffered. Buffered rows before the start of the next block are final.
+//!    For equal timestamps, the field from the later file wins, or the higher version if the rows have
+//!    versions. Final rows are written as full blocks, which coalesces small blocks.
 //!
-//! Memory: per file the blocks read ahead ([`READ_AHEAD_BYTES`], less where the pool is small), the rows that overlap at
-//! one time, and what the writer holds. It is charged to the core's compaction pool; a merge of more than
-//! [`FILES_MIN`] files that does not fit ends with [`Error::Full`], to be tried again with fewer.
+//! A compaction holds the read-ahead blocks of each file ([`READ_AHEAD_BYTES`], or less with a small pool),
+//! the overlapping rows, and the writer's buffers. This memory is charged to the core's compaction pool. If a
+//! compaction of more than [`FILES_MIN`] files exceeds the pool, it fails with [`Error::Full`] and should be
+//! retried with fewer files.
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
@@ -41,18 +43,18 @@ use crate::tsm::{BLOCK_ROWS_MAX, BlockCache, FileMeta, TsmWriter};
 /// Bytes of block data read ahead per file.
 const READ_AHEAD_BYTES: u64 = 256 << 10;
 const READ_AHEAD_BYTES_MIN: u64 = 32 << 10;
-/// What all files together read ahead, and what is gathered before it is written, as parts of the pool.
+/// The read-ahead of all files and the buffered rows may each use 1/N of the pool.
 const READ_AHEAD_PART: u64 = 4;
 const GATHERED_PART: u64 = 4;
-/// A block of fewer rows is joined with its neighbours. Blocks of a snapshot that was due because series have half a block on
-/// average are not.
+/// Blocks with fewer rows are merged with their neighbors. The value is below half a block, so that the
+/// blocks of a snapshot triggered at an average of half a block per series can be copied.
 const COPY_ROWS_MIN: u32 = BLOCK_ROWS_MAX as u32 / 8 * 3;
-/// Units of work (see [`Pace`]) of a small series, without its values.
+/// The cost of merging a small series, excluding its values, in yield budget units.
 const SMALL_SERIES_WORK: u64 = 800;
-/// Rows gathered before final ones are written.
+/// The number of buffered rows at which final rows are flushed.
 const GATHERED_ROWS_MAX: usize = 4 * BLOCK_ROWS_MAX;
 
-/// What a merge did so far.
+/// Progress counters of a compaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MergeCounts {
     pub bytes_read: u64,
@@ -60,13 +62,13 @@ pub struct MergeCounts {
     pub blocks_merged: u64,
 }
 
-/// What is left of rows on their way.
+/// Selects the values and versions that a compaction writes to its output.
 #[derive(Debug, Clone)]
 pub enum Kept {
-    /// All of them, without the versions within these.
+    /// Writes all values, but strips the versions that are in this range.
     All(Range<Version>),
-    /// Values whose versions are within `span`, each with its version. Whatever has none is the newest of all that came before
-    /// `settled`.
+    /// Writes only the values whose version is in `span`, each with its version. A value without a version is
+    /// treated as having the last version before `watermark`.
     Within { span: Range<Version>, settled: Version },
 }
 
@@ -79,40 +81,41 @@ impl From<Range<Version>> for Kept {
 impl Kept {
     fn apply(&self, rows: &mut Rows) {
         match self {
-            Self::All(settled) => rows.forget_versions(settled),
+            Self::All(obsolete_versions) => rows.forget_versions(obsolete_versions),
             Self::Within { span, settled } => rows.keep_within(span, *settled),
         }
     }
 }
 
-/// A merge under way; `lanes` in order of age.
+/// A compaction in progress. `inputs` is ordered oldest first.
 pub struct Merge<D: Disk> {
     lanes: Vec<Lane<D>>,
-    /// Newer than all lanes.
+    /// An optional input that is newer than all files.
     cache: Option<CacheLane>,
     writer: TsmWriter<D>,
-    /// The lane whose tags serve again as long as all series are its own.
+    /// Index of the input whose tag pages can be reused, provided that it contains every output series.
     followed: Option<usize>,
     tombstones: Rc<Vec<Rc<Tombstone>>>,
     kept: Kept,
-    /// Rows may have versions.
+    /// True if rows may have versions.
     has_versions: bool,
-    /// Blocks of files with other encodings are written anew.
+    /// True if the output uses the cold encodings. Blocks from files that do not are then re-encoded.
     is_cold: bool,
     read_ahead_bytes: u64,
     gathered_bytes_max: u64,
     charge: Charge,
-    /// The key of the series at hand, and the lanes that have it.
+    /// The key of the current series, and the indexes of the inputs that contain it.
     key: Vec<u8>,
     with_it: SmallVec<[usize; 16]>,
-    /// A buffer: its rows, when it is small.
+    /// Reusable row buffer for the small-series fast path.
     small: SmallRows,
     pub counts: MergeCounts,
 }
 
 impl<D: Disk> Merge<D> {
-    /// Starts merging `files` (oldest first) into the file `path`, known to `blocks`, with memory of `pool`.
-    #[expect(clippy::too_many_arguments, reason = "each of another type, named at both callers")]
+    /// Starts merging `files` (oldest first) into a new file at `path`. The output is added to the block
+    /// cache `blocks`, and memory is charged to `pool`.
+    #[expect(clippy::too_many_arguments, reason = "the arguments all have distinct types")]
     pub async fn start(
         disk: &D,
         pool: &Pool,
@@ -131,7 +134,7 @@ impl<D: Disk> Merge<D> {
         }
         let read_ahead_bytes = pool.max() / READ_AHEAD_PART / lanes.len().max(1) as u64;
         let mut writer = TsmWriter::create(disk, path, temperature).await?.keep_in(blocks);
-        // Where rows are left out, some of its series may not come.
+        // Tag pages cannot be reused if rows may be dropped, because a whole series could disappear.
         let followed = (0..lanes.len()).rev().max_by_key(|at| lanes[*at].reader.meta().series);
         let followed = followed.filter(|_| tombstones.is_empty() && is_whole);
         if let Some(at) = followed {
@@ -158,7 +161,7 @@ impl<D: Disk> Merge<D> {
         })
     }
 
-    /// Takes a sealed generation of the shard as the newest input. Call it before the first step.
+    /// Adds a sealed cache generation as the newest input. Must be called before the first step.
     pub async fn add_cache(
         &mut self,
         index: Rc<RefCell<ActiveIndex>>,
@@ -170,8 +173,8 @@ impl<D: Disk> Merge<D> {
         self.cache = Some(cache);
     }
 
-    /// Merges about `budget` bytes of input; whether there is more. [`Error::Full`]: the memory is too little for so many
-    /// files.
+    /// Merges about `budget` bytes of input and returns whether more remains. Fails with [`Error::Full`] if
+    /// the pool is too small for this many files.
     pub async fn step(&mut self, budget: u64, pace: &Pace) -> Result<bool> {
         let until = self.counts.bytes_read + budget;
         loop {
@@ -198,7 +201,8 @@ impl<D: Disk> Merge<D> {
         }
     }
 
-    /// Finds the next series, its key and the lanes that have it; whether the cache has it, too. `None` at the end.
+    /// Finds the next series and sets `key` and `current_inputs`. Returns whether the cache also contains the
+    /// series, or `None` if all inputs are exhausted.
     fn find_next(&mut self) -> Option<bool> {
         self.with_it.clear();
         let mut next: Option<&Vec<u8>> = None;
@@ -228,7 +232,8 @@ impl<D: Disk> Merge<D> {
         Some(is_cached)
     }
 
-    /// Merges the series at hand if it is small and nothing of it is deleted.
+    /// Merges the current series on the fast path if it is small and there are no tombstones. Returns false
+    /// if the fast path does not apply.
     async fn merge_small(&mut self, is_cached: bool, pace: &Pace) -> Result<bool> {
         if self.is_cold || self.has_versions || !self.tombstones.is_empty() {
             return Ok(false);
@@ -251,7 +256,8 @@ impl<D: Disk> Merge<D> {
         Ok(true)
     }
 
-    /// Ends the new file, durable and named; `None` when nothing was left.
+    /// Completes the output file, syncs it and gives it its final name. The metadata is `None` if no rows
+    /// remained.
     pub async fn finish(self) -> Result<(Option<FileMeta>, MergeCounts)> {
         let metas = self.lanes.iter().map(|lane| lane.reader.meta());
         let cache = self.cache.as_ref().map(CacheLane::versions);
@@ -263,12 +269,12 @@ impl<D: Disk> Merge<D> {
         Ok((meta, self.counts))
     }
 
-    /// Gives up; what was written is removed.
+    /// Cancels the compaction and removes its partial output.
     pub async fn abandon(self) -> Result<()> {
         self.writer.abandon().await
     }
 
-    /// Charges what the merge holds now, `gathered` bytes of rows among it.
+    /// Updates the pool charge to the current memory usage, including `buffered` bytes of decoded rows.
     fn charge(&mut self, gathered: u64) -> Result<()> {
         let ahead: u64 = self.lanes.iter().map(|lane| lane.held_bytes).sum();
         let cached = self.cache.as_ref().map_or(0, CacheLane::bytes);
@@ -314,13 +320,14 @@ impl<D: Disk> Merge<D> {
         self.write_gathered(&mut gathered, i64::MAX, true, pace).await
     }
 
-    /// No row of the series at hand that is not gathered yet comes before this time.
+    /// Returns the earliest timestamp of the current series that has not been buffered yet.
     fn next_time(&self, parts: &[Part], is_cached: bool) -> Option<i64> {
         let cached = self.cache.as_ref().filter(|_| is_cached).and_then(CacheLane::next_time);
         first_part(parts).map(|at| parts[at].next_time()).into_iter().chain(cached).min()
     }
 
-    /// Copies the next block of a part, or gathers its rows. `cached`: the time of the next row in the cache.
+    /// Copies the next block of `parts[at]` to the output, or decodes and buffers its rows. `cached` is the
+    /// timestamp of the next row in the cache.
     async fn merge_block(
         &mut self,
         parts: &mut [Part],
@@ -339,7 +346,7 @@ impl<D: Disk> Merge<D> {
         let is_large = |rows| rows >= COPY_ROWS_MIN;
         let is_masked = parts[at].masks.iter().any(|mask| mask.time.overlaps(&span));
         let is_alone = gathered.time_max() < block.min_time && next.is_none_or(|next| next > block.max_time);
-        // Without a small neighbour to grow with, every merge would write a small one as it was.
+        // Re-encoding a small block gains nothing unless it has a small neighbor to be merged with.
         let is_to_copy = is_large(block.rows)
             || (gathered.is_empty() && cached.is_none() && next_block.is_none_or(|next| is_large(next.rows)));
         let is_fit = (self.is_cold == lane.reader.meta().is_cold || !self.is_cold)
@@ -365,8 +372,8 @@ impl<D: Disk> Merge<D> {
         Ok(())
     }
 
-    /// Writes gathered rows before `cutoff` (all of them for `i64::MAX`); unless `with_rest`, only so many that they make full
-    /// blocks.
+    /// Writes the buffered rows before `cutoff`, or all of them if it is `i64::MAX`. Unless `flush_partial`
+    /// is set, rows that do not fill a last block stay buffered.
     async fn write_gathered(
         &mut self,
         gathered: &mut Gathered,
@@ -380,7 +387,7 @@ impl<D: Disk> Merge<D> {
             let mut rows = merged(part, pace).await;
             let rest = rows.len() % BLOCK_ROWS_MAX;
             if at == last && !with_rest && rest > 0 {
-                // Nothing later overlaps these rows, so they may count as the oldest lane's.
+                // No later rows overlap these, so they can be attributed to the oldest input.
                 gathered.add_oldest(rows.part(rows.len() - rest, rows.len()));
                 rows.truncate(rows.len() - rest);
             }
@@ -397,7 +404,7 @@ impl<D: Disk> Merge<D> {
     }
 }
 
-/// What is left of a series in one lane.
+/// The unprocessed blocks of the current series in one input.
 struct Part {
     lane: usize,
     series: Series,
@@ -405,19 +412,19 @@ struct Part {
 }
 
 impl Part {
-    /// Where its next block begins; without one, the greatest time there is.
+    /// Returns the start time of the next block, or `i64::MAX` if there is none.
     fn next_time(&self) -> i64 {
         self.series.blocks.front().map_or(i64::MAX, |(block, _)| block.min_time)
     }
 }
 
-/// The part whose next block begins first; of equal ones the oldest.
+/// Returns the index of the part whose next block starts first. Ties go to the oldest input.
 fn first_part(parts: &[Part]) -> Option<usize> {
     let has_blocks = |at: &usize| !parts[*at].series.blocks.is_empty();
     (0..parts.len()).filter(has_blocks).min_by_key(|at| parts[*at].next_time())
 }
 
-/// Decoded rows that are not written yet, with the lane they came from.
+/// Decoded rows waiting to be written, each run tagged with the index of its input.
 #[derive(Default)]
 struct Gathered {
     parts: Vec<(usize, Rows)>,
@@ -442,16 +449,16 @@ impl Gathered {
         }
     }
 
-    /// Adds rows that no others overlap.
+    /// Adds rows as the oldest run. They must not overlap any other rows.
     fn add_oldest(&mut self, rows: Rows) {
         self.add(0, rows);
         self.parts.rotate_right(1);
     }
 
-    /// Takes out the rows before `cutoff` (all of them for `i64::MAX`), in parts that are small enough to be merged; of each
-    /// the oldest lane's first.
+    /// Removes and returns the rows before `cutoff`, or all rows if it is `i64::MAX`. They are split into
+    /// groups that are small enough to merge, each ordered oldest input first.
     fn take_before(&mut self, cutoff: i64) -> Vec<Vec<Rows>> {
-        // By age; a lane's own parts keep their order.
+        // The sort is stable, so runs from the same input keep their order.
         self.parts.sort_by_key(|(lane, _)| *lane);
         let mut taken = Vec::with_capacity(self.parts.len());
         (self.rows, self.bytes) = (0, 0);

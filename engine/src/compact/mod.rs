@@ -1,12 +1,12 @@
-//! From the cache to TSM files, and from many files to few.
+//! Cache snapshots and compaction of TSM files.
 //!
-//! * [`snapshot`]: a shard's sealed cache → one level-1 TSM file.
-//! * [`plan`]: pure: a shard's files → which of them to merge next.
-//! * [`merge`]: several files → one, minus what tombstones cover, in steps; its inputs are lanes, and series of a few rows
-//!   take a path of their own.
-//! * `ordering`: rows brought to order, giving way in between where there are many.
-//! * [`tombstone`]: deletes, by predicate.
-//! * [`manifest`]: which files are the shard's; one switch makes new files valid and old ones rubbish.
+//! * [`snapshot`] writes a shard's sealed cache to a level-1 TSM file.
+//! * [`plan`] chooses which files to compact next. It performs no I/O.
+//! * [`merge`] incrementally merges several files into one and applies tombstones. Series with only a few
+//!   rows take a fast path.
+//! * `ordering` sorts and deduplicates rows, yielding periodically on large inputs.
+//! * [`tombstone`] represents deletes as predicates.
+//! * [`manifest`] lists a shard's files. Replacing it atomically activates new files and retires old ones.
 
 mod cache_lane;
 pub mod file;

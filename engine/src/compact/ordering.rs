@@ -1,15 +1,16 @@
-//! Rows brought to strictly increasing times as [`Rows::bring_to_order`] does it, giving way in between where there are
-//! many. The rows are owned: nothing is left behind when nobody waits for the end.
+//! A yielding variant of `Rows::sort_and_deduplicate`. The functions own their rows, so canceling one leaves
+//! no partly sorted state behind.
 
 use crate::model::{Column, Field, Rows, TimeOrder};
 use crate::pace::Pace;
 
-/// Values, timestamps among them, up to which rows are brought to order at once: half a millisecond at most.
+/// Inputs with up to this many values, including timestamps, are sorted without yielding. That takes at most
+/// 0.5 ms.
 const VALUES_AT_ONCE_MAX: usize = 50_000;
-/// Of more, so many are brought to their place between two looks at who else waits.
+/// The number of values that are moved between yield points when sorting a larger input.
 const VALUES_OF_A_STEP: usize = 10_000;
 
-/// Rows of several sources, the oldest first, as one.
+/// Merges the rows of several sources, given oldest first, into one sorted run.
 pub(crate) async fn merged(sources: Vec<Rows>, pace: &Pace) -> Rows {
     let mut sources = sources.into_iter();
     let mut all = sources.next().unwrap_or_default();
@@ -17,7 +18,7 @@ pub(crate) async fn merged(sources: Vec<Rows>, pace: &Pace) -> Rows {
     in_order(all, pace).await
 }
 
-/// See the head of this file.
+/// Sorts and deduplicates rows so that timestamps strictly increase, yielding periodically.
 pub(crate) async fn in_order(mut rows: Rows, pace: &Pace) -> Rows {
     let width = rows.columns.len() + 1;
     if rows.len() * width <= VALUES_AT_ONCE_MAX || rows.is_in_order() {
@@ -29,7 +30,7 @@ pub(crate) async fn in_order(mut rows: Rows, pace: &Pace) -> Rows {
         pace.spent(order.step(&rows.times)).await;
     }
     let column_for = |field: &Field| {
-        // Growing later would move all columns in one step.
+        // Reserve up front, because growing later would reallocate all columns in a single step.
         let mut column = Column::empty(field.field_type);
         column.reserve(rows.len());
         column
@@ -39,7 +40,7 @@ pub(crate) async fn in_order(mut rows: Rows, pace: &Pace) -> Rows {
     for picked in order.positions().chunks((VALUES_OF_A_STEP / width).max(1)) {
         let before = ordered.len();
         ordered.append_picked(&rows, picked);
-        // The last row before may be of the time that goes on here.
+        // The last row of the previous step may have the same timestamp as the first row of this one.
         ordered.merge_from(before.saturating_sub(1));
         pace.spent(10 * (picked.len() * width) as u64).await;
     }
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
     use crate::model::{FieldType, Value};
 
-    /// Rows of which each third has no value of the first field, and each fifth none of the second.
+    /// Builds rows in which every third row has no first field and every fifth row has no second field.
     fn rows_at(times: impl Iterator<Item = i64>) -> Rows {
         let types = [FieldType::Integer, FieldType::String, FieldType::Float];
         let mut rows = Rows { times: times.collect(), ..Rows::default() };
@@ -87,7 +88,7 @@ mod tests {
                 ordered = block_on(poll_once(&mut ordering));
                 gave_way += 1;
             }
-            assert!(gave_way > 10, "{gave_way} times");
+            assert!(gave_way > 10, "only {gave_way} polls");
             assert!(ordered == Some(expected));
         }
     }

@@ -1,51 +1,55 @@
-//! Pure: a shard's files → what to merge next.
+//! Chooses which of a shard's files to compact next. The planner performs no I/O.
 //!
-//! Files stand in order of age, and of equal timestamps the later file wins, so only neighbours are merged and the
-//! result takes their place. Levels keep rewriting rare: [`FAN_IN`] neighbours of a level become one of the next, so that
-//! a value is rewritten about once per factor of [`FAN_IN`] in the shard's size. A shard that has gone cold is made one
-//! file.
+//! Files are ordered by age, and for equal timestamps the later file wins. Only adjacent files can therefore
+//! be merged, and the output takes their position. Levels limit write amplification: [`FAN_IN`] adjacent
+//! files of one level become one file of the next, so a value is rewritten about once each time the shard
+//! grows by a factor of [`FAN_IN`]. A cold shard is compacted into a single file.
 //!
-//! Every plan makes [`measure`] smaller, so that planning ends; a property test holds it to that.
+//! Every plan reduces [`remaining_work`], which guarantees termination. A property test checks this.
 
 use crate::limits::COMPACTION_FILES_MAX;
 
-/// Neighbours of one level that are merged into the next. Larger means fewer rewrites and more files to read.
+/// The number of adjacent files of one level that are merged into the next. A larger value means fewer
+/// rewrites but more files per read.
 pub const FAN_IN: usize = 8;
-/// The level of snapshots.
+/// The level of files written by cache snapshots.
 pub const LEVEL_SNAPSHOT: u8 = 1;
-/// The highest level of partial merges; above it only full compaction merges.
+/// The highest level that partial compactions produce. Files at this level are merged only by a full
+/// compaction.
 pub const LEVEL_MAX: u8 = 4;
-/// The level of a shard's only file.
+/// The level of a fully compacted file.
 pub const LEVEL_FULL: u8 = 5;
-/// A cold shard is compacted fully when this part of its bytes is not yet.
+/// A cold shard gets a full compaction when more than 1/N of its bytes are below [`LEVEL_FULL`].
 pub const FULL_UNFULL_PART: u64 = 8;
-/// So many tombstones make even a hot shard rewrite the files they mask: each costs every scan a comparison per series.
+/// A file with more tombstones than this is rewritten even in a hot shard, because each tombstone costs every
+/// scan one comparison per series.
 pub const TOMBSTONES_MAX: usize = 64;
 
-/// What the plan must know of a file.
+/// The planner's input for one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileFacts {
     pub level: u8,
     pub bytes: u64,
-    /// Tombstones that mask rows of it; versions that are of no use any more count as one.
+    /// The number of tombstones that mask the file, plus one if its versions are obsolete.
     pub tombstones: usize,
 }
 
-/// Files a merge may always have, however little memory there is: with fewer, a plan might not shrink [`measure`].
+/// A compaction may always use this many files, regardless of memory. With fewer, a plan might not reduce
+/// [`remaining_work`].
 pub const FILES_MIN: usize = 3;
 
-/// What the plan must know of the shard.
+/// The planner's input for the shard as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardFacts {
-    /// No write for long enough to make it full.
+    /// True if the shard has been idle long enough to be considered for a full compaction.
     pub is_cold: bool,
-    /// It has been cold so long that it is made full whatever it costs.
+    /// True if the shard has been cold for so long that it is fully compacted regardless of cost.
     pub is_overdue: bool,
-    /// Files that fit into the memory of a merge, as far as is known.
+    /// The current estimate of how many files fit in a compaction's memory.
     pub files_max: usize,
 }
 
-/// Merge `count` files from position `start` into one of `level`.
+/// A decision to merge `count` files, starting at index `start`, into one file at `level`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
     pub start: usize,
@@ -53,7 +57,7 @@ pub struct Plan {
     pub level: u8,
 }
 
-/// The next thing to do, or `None` when the files are as they should be.
+/// Returns the next compaction to run, or `None` if none is needed.
 pub fn plan(files: &[FileFacts], shard: ShardFacts) -> Option<Plan> {
     let files_max = shard.files_max.clamp(FILES_MIN, COMPACTION_FILES_MAX);
     if shard.is_cold
@@ -64,13 +68,14 @@ pub fn plan(files: &[FileFacts], shard: ShardFacts) -> Option<Plan> {
     plan_level(files, files_max).or_else(|| plan_masked(files))
 }
 
-/// What every plan makes smaller: files, files not full, and tombstones on files.
+/// Returns the quantity that every plan reduces: the number of files, plus the number of files below
+/// [`LEVEL_FULL`], plus the tombstones of each file.
 pub fn measure(files: &[FileFacts]) -> usize {
     let unfull = files.iter().filter(|file| file.level < LEVEL_FULL).count();
     files.len() + unfull + files.iter().map(|file| file.tombstones).sum::<usize>()
 }
 
-/// All files into one. More than fit in one merge are brought together in several, the oldest first.
+/// Plans a full compaction. If there are more than `files_max` files, it takes several rounds.
 fn plan_full(files: &[FileFacts], is_overdue: bool, files_max: usize) -> Option<Plan> {
     let bytes: u64 = files.iter().map(|file| file.bytes).sum();
     let unfull: u64 = files.iter().filter(|file| file.level < LEVEL_FULL).map(|file| file.bytes).sum();
@@ -81,14 +86,15 @@ fn plan_full(files: &[FileFacts], is_overdue: bool, files_max: usize) -> Option<
         return None;
     }
     if files.len() > files_max {
-        // The newest files are the smallest: bringing them together first rewrites least.
+        // The newest files are the smallest, so merging them first rewrites the least data.
         let start = files.len() - files_max;
         return Some(Plan { start, count: files_max, level: LEVEL_MAX });
     }
     Some(Plan { start: 0, count: files.len(), level: LEVEL_FULL })
 }
 
-/// The first run of neighbours of the lowest level that is long enough. Files of lower levels in between go along.
+/// Plans a compaction of the first long enough run of adjacent files, trying the lowest level first. A run
+/// may include files of lower levels.
 fn plan_level(files: &[FileFacts], files_max: usize) -> Option<Plan> {
     for level in LEVEL_SNAPSHOT..LEVEL_MAX {
         let mut start = 0;
@@ -106,7 +112,7 @@ fn plan_level(files: &[FileFacts], files_max: usize) -> Option<Plan> {
     None
 }
 
-/// A file with too many tombstones is rewritten where it stands.
+/// Plans the rewrite of a single file that has too many tombstones.
 fn plan_masked(files: &[FileFacts]) -> Option<Plan> {
     let start = files.iter().position(|file| file.tombstones > TOMBSTONES_MAX)?;
     Some(Plan { start, count: 1, level: files[start].level })
@@ -156,8 +162,8 @@ mod tests {
     }
 
     proptest! {
-        /// From any files, doing what is planned makes the measure smaller each time, until there is nothing to do; a
-        /// cold and overdue shard ends as one file without tombstones.
+        /// For any set of files, each plan reduces the remaining work until no plan is left. A cold, overdue
+        /// shard ends up as one file without tombstones.
         #[test]
         fn every_plan_shrinks_the_measure(
             files in prop::collection::vec((1u8..=LEVEL_FULL, 1u64..1000, 0usize..100), 0..80),

@@ -1,5 +1,7 @@
-//! The merge of a series that has one small plain block in each file, later files later in time, rows of a cache last: the usual case among
-//! millions of series. Its rows are put one behind the other into buffers that serve every series.
+//! The compaction fast path for small series, which are the common case in shards with millions of series.
+//!
+//! It applies when a series has one plain inline block per file, later files hold later timestamps, and any
+//! cached rows come last. The rows are then concatenated into buffers that are reused for every series.
 
 use smallvec::SmallVec;
 
@@ -9,7 +11,7 @@ use crate::error::Result;
 use crate::model::{Column, FieldType, Rows};
 use crate::tsm::{FieldId, TsmWriter};
 
-/// Rows of one series; the columns' memory serves the next one with the same fields.
+/// The rows of one series. The column buffers are reused if the next series has the same fields.
 #[derive(Default)]
 pub(super) struct SmallRows {
     times: Vec<i64>,
@@ -17,8 +19,9 @@ pub(super) struct SmallRows {
 }
 
 impl SmallRows {
-    /// Gathers the first series of `lanes` (oldest first), and rows of a cache behind them, if they suit; the writer has
-    /// begun the series.
+    /// Concatenates the current series of each of `inputs` (oldest first), followed by the `cached` rows.
+    /// Returns false if the series does not qualify for the fast path. The caller must already have started
+    /// the series in `writer`.
     pub fn gather<D: Disk>(
         &mut self,
         lanes: &[&Lane<D>],
@@ -68,7 +71,8 @@ impl SmallRows {
         Ok(true)
     }
 
-    /// Whether the fields are those of the columns, in their order; with `or_set` the columns become so.
+    /// Returns whether `fields` match the buffered columns, in order. If `reset` is true, the columns are
+    /// changed to match.
     fn has_fields<'f, D: Disk>(
         &mut self,
         fields: impl ExactSizeIterator<Item = Option<(&'f [u8], FieldType)>>,
@@ -97,7 +101,7 @@ impl SmallRows {
         self.times.len()
     }
 
-    /// Writes what was gathered.
+    /// Writes the buffered rows to the writer's current series.
     pub async fn write<D: Disk>(&self, writer: &mut TsmWriter<D>) -> Result<()> {
         let columns: SmallVec<[_; 16]> =
             self.columns.iter().map(|(field, column)| (*field, column)).collect();

@@ -1,4 +1,4 @@
-//! A sealed cache generation → one level-1 TSM file: series in the order of their keys, each brought to columns.
+//! Writes a sealed cache generation to a level-1 TSM file, converting each series to columns in key order.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -16,12 +16,14 @@ use crate::pace::Pace;
 use crate::pool::{Charge, Pool};
 use crate::tsm::{BlockCache, FieldId, FileMeta, TsmWriter};
 
-/// Series after which it is seen what the writer holds.
+/// The writer's memory charge is updated once per this many series.
 const SERIES_CHARGED: usize = 1024;
 
-/// Writes the generation's rows as the file `path`, known to `blocks`; durable and named when it answers, `None` when there
-/// are no rows. Versions within `settled` are left out. What it holds is charged to `pool`, and may exceed it: without a
-/// snapshot nothing gets room.
+/// Writes the generation's rows to a file at `path` and adds the output to `block_cache`. The file is durable
+/// on return. Returns `None` if there are no rows.
+///
+/// Versions in `obsolete_versions` are stripped. Memory is charged to `pool` but may exceed its limit,
+/// because only a snapshot can free cache memory.
 pub async fn write_snapshot<D: Disk>(
     disk: &D,
     path: &str,
@@ -69,8 +71,8 @@ pub async fn write_snapshot<D: Disk>(
     writer.finish(version_min, version_max).await
 }
 
-/// Writes the pieces that are whole; at the end of the series all rows. Versions within `settled` are left out, if there are
-/// any.
+/// Writes the complete chunks in `rows` and, if `is_last` is set, the remaining rows too. Strips the versions
+/// in `obsolete_versions`, if given.
 async fn write_read<D: Disk>(
     writer: &mut TsmWriter<D>,
     rows: &mut ReusedRows,
@@ -92,11 +94,11 @@ async fn write_read<D: Disk>(
     write_rows(writer, rows).await
 }
 
-/// Series read before those that are asked for now.
+/// The prefetch distance, in series.
 const AHEAD: usize = 8;
 
-/// Asks for the memory of the series that are read soon; `sorted` begins with the one that is read next. In the order of
-/// their keys each lies elsewhere.
+/// Prefetches upcoming series into the CPU cache, because key order is unrelated to memory order. `sorted`
+/// starts with the series that is read next.
 pub(super) fn look_ahead(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesPosition]) {
     if let Some(&position) = sorted.get(2 * AHEAD) {
         index.prefetch_entry(position);
@@ -108,7 +110,7 @@ pub(super) fn look_ahead(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesPo
     }
 }
 
-/// Reads on until a piece of the series is whole, or all of it, giving way in between.
+/// Reads until a chunk is complete or the series ends, yielding periodically.
 pub(crate) async fn read_piece(
     index: &RefCell<ActiveIndex>,
     cache: &RefCell<Cache>,
@@ -126,8 +128,8 @@ pub(crate) async fn read_piece(
     }
 }
 
-/// Adds rows to the writer's series. A column whose values were all replaced or deleted stays out of the file's
-/// schema, where its type could take precedence over the one that has the values.
+/// Appends rows to the writer's current series. A column whose values were all replaced or deleted is omitted
+/// from the file's schema, where its type could take precedence over the type that has the values.
 pub(super) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) -> Result<()> {
     let columns: SmallVec<[(FieldId, &Column); 16]> = rows
         .fields
@@ -139,7 +141,7 @@ pub(super) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) 
     writer.write_rows(&rows.times, &columns).await
 }
 
-/// Units of work (see [`Pace`]) that decoding rows takes, and putting them together: about 10 ns a value.
+/// Estimates the cost of decoding or merging `rows` in yield budget units, at about 10 ns per value.
 pub(super) fn work_of(rows: &Rows) -> u64 {
     256 + 10 * (rows.len() as u64) * (rows.columns.len() as u64 + 1)
 }

@@ -1,14 +1,17 @@
-//! A delete as it is remembered: which series, which time, in which files.
+//! Tombstones, which record the series, time range and files that a delete applies to.
 //!
-//! A tombstone names its rows by predicate, so that deleting a million series is one small record; it is asked per
-//! series key by readers and merges. It masks the files that existed when it was made; a file leaves its list when a merge
-//! has applied it, and a tombstone without files is gone.
+//! A tombstone selects rows by predicate, so deleting a million series takes one small record. Scans and
+//! compactions evaluate it for each series key. It masks the files that existed when it was created. A file
+//! is removed from its list once a compaction has applied the delete, and a tombstone without files is
+//! dropped.
 //!
-//! Where other nodes have copies a delete has a version: it is about older rows alone, and about those that come late, too. So
-//! it is remembered, maybe without any file, until none can come any more.
+//! In a replicated shard, a delete has a version and applies only to older rows, including those that arrive
+//! late. Its tombstone is therefore retained, even without files, until no such rows can arrive.
 //!
-//!     predicate   u8 flags: 1 has a measurement, 2 has a version; [varint length, name]; [u64 clock, u64 node];
-//!                 u8 has filter, [filter]; zigzag start, zigzag end
+//! ```text
+//! predicate   u8 flags (1: has measurement, 2: has version); [varint length, name]; [u64 clock, u64 node];
+//!             u8 has filter, [filter]; zigzag start, zigzag end
+//! ```
 
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
@@ -17,23 +20,23 @@ use crate::model::{Rows, TimeRange, Version, series_key};
 use crate::scan::request::TagFilter;
 use crate::tsm::FileMeta;
 
-/// Which rows a delete is about.
+/// Selects the rows that a delete applies to.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Predicate {
-    /// `None`: every measurement.
+    /// `None` matches every measurement.
     pub measurement: Option<Vec<u8>>,
-    /// `None`: every series.
+    /// `None` matches every series.
     pub series: Option<TagFilter>,
     pub time: TimeRange,
-    /// Only rows of lesser versions; `None`: all that are there.
+    /// If set, only rows with a lower version match. Otherwise all existing rows match.
     pub before: Option<Version>,
 }
 
-/// What a delete is about in one series of a file.
+/// The deleted rows of one series in one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mask {
     pub time: TimeRange,
-    /// Only rows of lesser versions; `None`: all.
+    /// If set, only rows with a lower version are deleted.
     pub before: Option<Version>,
 }
 
@@ -44,13 +47,14 @@ impl From<TimeRange> for Mask {
 }
 
 impl Mask {
-    /// The same for a file of which this is known: rarely has it rows that are newer than the delete.
+    /// Specializes the mask for a file. Drops the version condition in the common case that the file has no
+    /// rows newer than the delete.
     pub fn in_file(self, meta: &FileMeta) -> Self {
         let is_newer = |before: &Version| meta.has_versions && meta.version_max >= *before;
         Self { before: self.before.filter(is_newer), ..self }
     }
 
-    /// Takes out what is deleted; the rows must be in order.
+    /// Removes the deleted rows. `rows` must be sorted by time.
     pub fn apply(&self, rows: &mut Rows) {
         match self.before {
             None => rows.remove(self.time),
@@ -59,14 +63,14 @@ impl Mask {
     }
 }
 
-/// A predicate ready to be asked about many keys.
+/// A compiled predicate and the files that it applies to.
 #[derive(Debug)]
 pub struct Tombstone {
     pub predicate: Predicate,
-    /// Ids of the files it masks, ascending.
+    /// IDs of the masked files, in ascending order.
     pub files: Vec<u64>,
     matcher: TagMatcher,
-    /// The escaped measurement, as keys begin.
+    /// The measurement name, escaped as it appears in series keys.
     escaped: Option<Vec<u8>>,
 }
 
@@ -92,7 +96,8 @@ impl Predicate {
         put_varint(out, zigzag(self.time.end));
     }
 
-    /// Takes a predicate off the front; `None` when the bytes are not one.
+    /// Decodes a predicate from the front of `bytes` and advances the slice. Returns `None` if it is
+    /// malformed.
     pub fn take(bytes: &mut &[u8]) -> Option<Self> {
         let flags = take_byte(bytes).filter(|flags| *flags < 4)?;
         let measurement = if flags & 1 == 0 { None } else { Some(take_bytes(bytes)?.to_vec()) };
@@ -127,7 +132,7 @@ pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl Tombstone {
-    /// `Error::Invalid` for a filter that does not compile.
+    /// Compiles a predicate. Fails with `Error::Invalid` if its tag filter is invalid.
     pub fn new(predicate: Predicate, files: Vec<u64>) -> Result<Self> {
         let matcher = TagMatcher::optional(predicate.series.as_ref())?;
         let escaped = predicate.measurement.as_ref().map(|name| {
@@ -138,7 +143,7 @@ impl Tombstone {
         Ok(Self { predicate, files, matcher, escaped })
     }
 
-    /// The same delete for fewer files; `None` when none is left.
+    /// Returns a copy that no longer masks the `removed` files, or `None` if no files would remain.
     pub fn without_files(&self, gone: &[u64]) -> Result<Option<Self>> {
         let files: Vec<u64> = self.files.iter().copied().filter(|file| !gone.contains(file)).collect();
         if files.is_empty() {
@@ -151,14 +156,14 @@ impl Tombstone {
         self.files.binary_search(&file).is_ok()
     }
 
-    /// Whether rows of the series with this canonical key are deleted within `predicate.time`.
+    /// Returns whether the predicate matches the series with this canonical key. Ignores the time range.
     pub fn masks_key(&self, key: &[u8]) -> bool {
         self.escaped.as_ref().is_none_or(|name| series_key::measurement_escaped(key) == name.as_slice())
             && self.matcher.matches_key(key)
     }
 }
 
-/// What is deleted of this series in this file.
+/// Returns the masks that apply to a series in a file.
 pub fn masks<'a>(
     tombstones: &'a [std::rc::Rc<Tombstone>],
     file: u64,
@@ -170,7 +175,7 @@ pub fn masks<'a>(
         .map(|tombstone| Mask { time: tombstone.predicate.time, before: tombstone.predicate.before })
 }
 
-/// The predicate of a WAL entry's body; the error names nothing but the fact, the WAL knows the place.
+/// Decodes the predicate in a WAL entry's body. The error has no location, because only the WAL knows it.
 pub fn predicate_from_bytes(mut bytes: &[u8]) -> Result<Predicate> {
     let predicate = Predicate::take(&mut bytes).filter(|_| bytes.is_empty());
     predicate.ok_or_else(|| Error::Invalid("malformed delete predicate".to_owned()))

@@ -1,4 +1,5 @@
-//! All that a shard has as one file, without what is deleted: for programs that read the folder of a server that is stopped.
+//! Compacts a shard into a single file without its deleted rows, for tools that read the data directory of a
+//! stopped server.
 
 use std::rc::Rc;
 
@@ -12,14 +13,16 @@ use crate::pool::Pool;
 use crate::shard::FileSet;
 use crate::tsm::BlockCache;
 
-/// Bytes of a merge in one step; nobody waits for the steps here.
+/// Input bytes per compaction step. Steps can be large because no other task is waiting.
 const STEP_BYTES: u64 = 64 << 20;
 
-/// Memory of a merge.
+/// The memory limit of the compaction.
 const MERGE_BYTES_MAX: u64 = 128 << 20;
 
-/// The path of a file with all rows of the shard in `folder`: its own where there is one, else `path`, which is written. `None`:
-/// there are no rows.
+/// Returns the path of a file that holds all rows of the shard in `dir`, or `None` if there are no rows.
+///
+/// If the shard has a single file without tombstones or versions, returns that file. Otherwise writes a new
+/// file at `path`.
 pub async fn whole_file<D: Disk>(disk: &D, folder: &str, path: &str) -> Result<Option<String>> {
     let manifest = Manifest::read(disk, folder, &disk.list(folder).await?).await?;
     let blocks = BlockCache::new(0);
@@ -30,7 +33,7 @@ pub async fn whole_file<D: Disk>(disk: &D, folder: &str, path: &str) -> Result<O
         return Ok(Some(file.path().to_owned()));
     }
     let (pool, pace) = (Pool::new("merge", MERGE_BYTES_MAX), Pace::new());
-    // No version is of any use in a file that stands alone.
+    // Versions are not needed in a standalone file.
     let settled = (0, 0)..(u64::MAX, u64::MAX);
     let tombstones = Rc::clone(&set.tombstones);
     let mut merge =
