@@ -1,12 +1,14 @@
-//! One shard on its owning core: active series, cache generations, and the set of TSM files.
+//! A shard on its owning core: the index of active series, the cache generations, and the TSM files.
 //!
-//! For readers, [`Shard::view`] is the one entrance. A [`ShardView`] stays consistent for as long as it is held: files
-//! that a compaction replaces stay readable, rows that a snapshot moves into a file stay in the view's caches, and what
-//! arrives later is seen or not seen series by series, never half a row. Sources, oldest first: the files in their order,
-//! then the cache. Of equal timestamps the later source's field wins, unless versions decide (`store/versions.rs`).
+//! All reads go through [`Shard::view`]. A [`ShardView`] stays consistent while it is held. Files that a
+//! compaction replaces remain readable, and rows that a snapshot writes to a file remain in the view's
+//! caches. Later writes may be visible for some series and not for others, but a row is never partly visible.
 //!
-//! Rows deleted are gone from the cache when the delete answers; in files they are masked by tombstones:
-//! [`ShardView::masks`] gives the spans of one series in one file.
+//! From oldest to newest, the sources are the files in manifest order and then the cache. For equal
+//! timestamps, the field from the later source wins, unless the rows have versions (see `store/versions.rs`).
+//!
+//! A delete removes rows from the cache before it returns. Rows in files are masked by tombstones, and
+//! [`ShardView::masks`] returns the deleted ranges of a series in a file.
 
 mod cache_view;
 mod directory;
@@ -33,52 +35,54 @@ use crate::stats::ShardWrites;
 use crate::tsm::BlockCache;
 use crate::wait::Gate;
 
-/// Series of the hot generation that are moved to a smaller index in one go; beyond it the move waits for a quieter time.
+/// The index is shrunk only if the hot generation has at most this many series, because they are moved
+/// without yielding.
 const MOVED_SERIES_MAX: u64 = 20_000;
 
-/// One per shard owned by this core.
+/// A shard owned by this core.
 pub struct Shard<D: Disk> {
     pub(crate) id: ShardId,
     pub(crate) group: ShardGroupId,
     pub(crate) folder: String,
-    /// Without what is `held`.
+    /// Excludes the batches in `reorder_buffer`.
     cache: RefCell<CacheView>,
     held: RefCell<ReorderBuffer>,
-    /// Up to which sequence of which WAL entries are in the hot generation, and in the sealed one.
+    /// Pairs of WAL ID and the last sequence number applied to the hot and to the sealed generation.
     hot_through: RefCell<Vec<(u64, u64)>>,
     sealed_through: RefCell<Vec<(u64, u64)>>,
-    /// Read when first needed.
+    /// Loaded on first use.
     files: RefCell<Option<FileSet<D>>>,
-    /// Paths of the files that were set aside then, until they are reported.
+    /// Paths of orphaned files that were renamed when `files` was loaded and have not been reported yet.
     pub(crate) orphans: RefCell<Vec<String>>,
-    /// `files` has tombstones that the manifest on the disk has not.
+    /// True if `files` has tombstones that are not in the on-disk manifest yet.
     is_ahead: Cell<bool>,
-    /// Somebody has asked for its rows since the start.
+    /// True if a view has been requested since startup.
     is_read: Cell<bool>,
     reading: Gate,
-    /// Which of the last batches came after a newer one: the last one in the lowest bit.
+    /// One bit per recent batch, set if it arrived after a batch with newer timestamps. The lowest bit is the
+    /// most recent batch.
     late: Cell<u16>,
-    /// While the sealed generation still takes rows that come late.
+    /// Set while the sealed generation still accepts late rows.
     seam: Cell<Option<Seam>>,
-    /// When the last write came, on the clock given to the store.
+    /// The time of the last write, according to the store's clock.
     pub(crate) written_at_ns: Cell<u64>,
-    /// Bytes of rows that left the cache to make room since the shard last went cold.
+    /// Bytes of rows that were snapshotted to free memory or WAL space since the shard last went cold.
     pub(crate) spilled_bytes: Cell<u64>,
-    /// Anti-entropy waits for the shard to be one file.
+    /// True if anti-entropy is waiting for the shard to be compacted into one file.
     pub(crate) is_digest_wanted: Cell<bool>,
-    /// Its files may need merging.
+    /// True if the files may need compaction.
     pub(crate) wants_plan: Cell<bool>,
-    /// Files of a merge that fit into its memory, as far as was seen.
+    /// The current estimate of how many files fit in a compaction's memory.
     pub(crate) merge_files_max: Cell<usize>,
     pub(crate) is_dropped: Cell<bool>,
-    /// Batches may come late from other nodes.
+    /// True if the shard is replicated, so that batches from other nodes may arrive late.
     pub(crate) has_peers: Cell<bool>,
-    /// What the pools count for it.
+    /// The cache size currently charged to the memory pools.
     pub(crate) charged: Cell<CacheSize>,
     pub(crate) writes: Cell<ShardWrites>,
 }
 
-/// The files of a shard, their order and their deletes, at one moment. Cheap to clone.
+/// An immutable snapshot of a shard's files and tombstones. Cheap to clone.
 pub struct FileSet<D: Disk> {
     pub(crate) manifest: Rc<Manifest>,
     /// Oldest first, as in the manifest.
@@ -96,7 +100,7 @@ impl<D: Disk> Clone for FileSet<D> {
     }
 }
 
-/// What caches hold: rows, the series they belong to, and the memory of rows and of the active index.
+/// The row count, series count and memory usage of a shard's caches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct CacheSize {
     pub row_bytes: u64,
@@ -106,31 +110,32 @@ pub(crate) struct CacheSize {
     pub series: u64,
 }
 
-/// Where two generations meet, as long as the older one takes what belongs before.
+/// The period after sealing during which late rows still go to the sealed generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Seam {
-    /// The newest time there was.
+    /// The newest timestamp when the generation was sealed. Rows up to this time count as late.
     time: i64,
-    /// So many more batches may bring such rows.
+    /// The number of batches until the window closes.
     batches: u32,
 }
 
-/// A record of a WAL of which more entries may come into the caches.
+/// A WAL record whose entries may not all have been applied to the caches yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unfinished {
     pub wal_id: u64,
     pub sequence: u64,
-    /// The least version of its entries, if they have any.
+    /// The minimum version of its entries, if they have versions.
     pub version_min: Option<Version>,
 }
 
-/// Batches after which none is expected any more that another core began to read before the newest there was.
+/// The length of a late window in batches. By then, the requests that other cores were parsing when the
+/// generation was sealed should have arrived.
 const SEAM_BATCHES: u32 = u16::BITS;
 
-/// What a scan reads of one shard.
+/// A consistent view of one shard for scans.
 pub struct ShardView<D: Disk> {
     pub shard: ShardRef,
-    /// Oldest first; [`ShardFile::reader`] opens one.
+    /// Oldest first. Use [`ShardFile::reader`] to open a file.
     pub files: Rc<Vec<Rc<ShardFile<D>>>>,
     pub tombstones: Rc<Vec<Rc<Tombstone>>>,
     /// Newer than all files.
@@ -138,14 +143,14 @@ pub struct ShardView<D: Disk> {
 }
 
 impl<D: Disk> ShardView<D> {
-    /// What is deleted of this series in this file.
+    /// Returns the masks that apply to a series in a file.
     pub fn masks(&self, file: &ShardFile<D>, key: &[u8]) -> Vec<Mask> {
         masks(&self.tombstones, file.entry.id, key).collect()
     }
 }
 
 impl<D: Disk> FileSet<D> {
-    /// Makes the runtime side of a manifest; files that `before` has open stay so.
+    /// Builds the file set for a manifest. Handles in `previous` are reused, so open files stay open.
     pub(crate) fn new(
         mut manifest: Manifest,
         before: &[Rc<ShardFile<D>>],
@@ -154,7 +159,7 @@ impl<D: Disk> FileSet<D> {
         cache: &Rc<BlockCache>,
     ) -> Result<Self> {
         if manifest.files.iter().all(|file| file.versions.is_none()) {
-            // Nothing stands below a floor any more.
+            // Floors only matter when some file has versions.
             manifest.files.iter_mut().for_each(|file| file.floor = (0, 0));
         }
         let files = manifest
@@ -170,7 +175,8 @@ impl<D: Disk> FileSet<D> {
         Ok(Self { manifest: Rc::new(manifest), files: Rc::new(files), tombstones })
     }
 
-    /// Opens the files that were not there before. One that cannot be opened is told of by whoever reads it.
+    /// Opens the files that are not in `previous`. Errors are ignored here, because the next read reports
+    /// them.
     async fn open_new(&self, before: &Self) {
         let is_new = |file: &&Rc<ShardFile<D>>| before.files.iter().all(|old| old.entry.id != file.entry.id);
         for file in self.files.iter().filter(is_new) {
@@ -180,7 +186,7 @@ impl<D: Disk> FileSet<D> {
         }
     }
 
-    /// What the plan needs to know. Versions less than `settled` are of no use any more.
+    /// Returns the compaction planner's input. Versions below `watermark` are obsolete.
     pub(crate) fn facts(&self, settled: Version) -> Vec<FileFacts> {
         let masks = |id| self.tombstones.iter().filter(move |tombstone| tombstone.masks_file(id)).count();
         let files = self.manifest.files.iter();
@@ -193,7 +199,7 @@ impl<D: Disk> FileSet<D> {
             .collect()
     }
 
-    /// Whether rows of any file have versions.
+    /// Returns whether any file has row versions.
     pub(crate) fn has_versions(&self) -> bool {
         self.manifest.files.iter().any(|file| file.versions.is_some())
     }
@@ -228,12 +234,12 @@ impl<D: Disk> Shard<D> {
         }
     }
 
-    /// The path of its file with this id.
+    /// Returns the path of the TSM file with this ID.
     pub(crate) fn path(&self, id: u64) -> String {
         format!("{}/{}", self.folder, file_name(id))
     }
 
-    /// The path of a file that comes in. A start that finds it removes it.
+    /// Returns the temporary path for a file that is being received. Leftover files are removed at startup.
     pub(crate) fn incoming_path(&self, name: u64) -> String {
         format!("{}.{name:016x}", self.path(0))
     }
@@ -242,11 +248,12 @@ impl<D: Disk> Shard<D> {
         ShardRef { shard: self.id, group: self.group }
     }
 
-    /// What a scan reads: see the module's head.
+    /// Returns a consistent view for a scan. See the module documentation for its guarantees.
     pub async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardView<D>> {
         self.is_read.set(true);
         let set = self.file_set(disk, cache).await?;
-        // No wait between the two: a snapshot moves rows from the one to the other in one go.
+        // Do not await between reading the files and the cache. A snapshot moves rows from one to the other
+        // atomically.
         Ok(ShardView {
             shard: self.reference(),
             files: set.files,
@@ -255,14 +262,16 @@ impl<D: Disk> Shard<D> {
         })
     }
 
-    /// Opens files that the shard is about to have, where it is one that is read: no question waits for it then.
+    /// Opens the new files in `next` ahead of time if the shard has been queried, so that queries do not have
+    /// to wait for them.
     pub(crate) async fn prepare(&self, next: &FileSet<D>, before: &FileSet<D>) {
         if self.is_read.get() {
             next.open_new(before).await;
         }
     }
 
-    /// The shard's files. At the first call the manifest is read, and what it does not name is removed.
+    /// Returns the shard's files. The first call reads the manifest and cleans up the files that it does not
+    /// list.
     pub(crate) async fn file_set(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<FileSet<D>> {
         if let Some(set) = self.files.borrow().as_ref() {
             return Ok(set.clone());
@@ -279,42 +288,42 @@ impl<D: Disk> Shard<D> {
         Ok(set)
     }
 
-    /// The files, when they were read already.
+    /// Returns the files if the manifest has already been loaded.
     pub(crate) fn known_files(&self) -> Option<FileSet<D>> {
         self.files.borrow().clone()
     }
 
-    /// Returns whether a view or a copy refers to any of the files.
+    /// Returns whether a view or a shard transfer refers to any of the files.
     pub(crate) fn has_shared_files(&self) -> bool {
         let is_shared =
             |set: &FileSet<D>| Rc::strong_count(&set.files) > 1 || set.files.iter().any(ShardFile::is_shared);
         self.files.borrow().as_ref().is_some_and(is_shared)
     }
 
-    /// The caches, with what was held back.
+    /// Flushes the reorder buffer and returns the caches.
     pub(crate) fn cache(&self) -> CacheView {
         self.held.borrow_mut().note_look();
         self.put_held();
         self.cache.borrow().clone()
     }
 
-    /// What the caches hold, and what is held back.
+    /// Returns the size of the caches, including the bytes in the reorder buffer.
     pub(crate) fn cache_size(&self) -> CacheSize {
         let mut size = self.cache.borrow().size();
         size.row_bytes += self.held.borrow().bytes();
         size
     }
 
-    /// Puts a batch into the hot generation. Also returns whether there may be series, fields or tag keys now
-    /// that were not there before.
+    /// Inserts a batch into the hot generation. Also returns whether it may have added new series, fields or
+    /// tag keys.
     pub(crate) fn insert(&self, batch: &Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
         self.put_held();
         let places = self.arrive(batch, wal_id, sequence);
         self.put(batch, &places)
     }
 
-    /// As [`insert`](Self::insert). Where batches came late just now, some may be held back until more have come, or somebody
-    /// looks: see reorder_buffer.rs.
+    /// Inserts a batch like [`insert`](Self::insert), but may hold it in the reorder buffer if recent batches
+    /// arrived late. It then enters the cache after more batches arrive or before the next read.
     pub(crate) fn insert_in_order(&self, batch: Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
         let places = self.arrive(&batch, wal_id, sequence);
         let placed = Placed { batch, places };
@@ -330,7 +339,8 @@ impl<D: Disk> Shard<D> {
         (inserted, false)
     }
 
-    /// Notes a batch, and finds where its rows belong.
+    /// Records a batch's WAL sequence number and whether it is late, and resolves its series and shapes in
+    /// the index.
     fn arrive(&self, batch: &Batch, wal_id: u64, sequence: u64) -> Places {
         self.note_through(wal_id, sequence);
         let cache = self.cache.borrow();
@@ -339,7 +349,7 @@ impl<D: Disk> Shard<D> {
         Places::of(&mut cache.index.borrow_mut(), batch)
     }
 
-    /// Puts what is held back where it belongs.
+    /// Moves all batches from the reorder buffer into the cache.
     fn put_held(&self) {
         let held = self.held.borrow_mut().take();
         for Placed { batch, places } in held {
@@ -358,7 +368,8 @@ impl<D: Disk> Shard<D> {
         let seam = self.seam.get();
         let belongs_before = |time| seam.is_some_and(|seam: Seam| time <= seam.time);
         let mut inserted = hot.insert_some(batch, places, |time| !belongs_before(time));
-        // A generation begins empty; what it meets has mostly rows in files.
+        // Each generation starts empty, so a series that is new to it usually has rows in files already. Only
+        // the index knows whether it is new to the shard.
         let mut is_new = false;
         let mut meet = |Entered { series, shapes }| {
             series.into_iter().for_each(|position| is_new |= index.meet_series(position));
@@ -379,12 +390,13 @@ impl<D: Disk> Shard<D> {
         (inserted, is_new)
     }
 
-    /// Whether versions decide between the rows that come now and others.
+    /// Returns whether incoming rows need versions to resolve conflicts with other rows.
     fn keeps_versions(&self) -> bool {
         self.has_peers.get() || self.files.borrow().as_ref().is_some_and(FileSet::has_versions)
     }
 
-    /// The least version in the hot generation, or with `with_sealed` in both; `None` where versions do not decide.
+    /// Returns the minimum version in the hot generation, or in both if `with_sealed` is set. Returns `None`
+    /// if versions are not tracked.
     pub(crate) fn version_min(&self, with_sealed: bool) -> Option<Version> {
         if self.has_peers.get() {
             self.put_held();
@@ -392,26 +404,27 @@ impl<D: Disk> Shard<D> {
         self.cache.borrow().version_min(with_sealed)
     }
 
-    /// The greatest version in the sealed generation, where versions decide.
+    /// Returns the maximum version in the sealed generation, if versions are tracked.
     pub(crate) fn sealed_version_max(&self) -> Option<Version> {
         let cache = self.cache.borrow();
         let versions = cache.sealed.as_ref().and_then(|sealed| sealed.borrow().versions_kept());
         versions.map(|(_, max)| max)
     }
 
-    /// Deletes that are about rows of this version, should they come now.
+    /// Returns the deletes that are newer than `version`, and so apply to late rows with that version.
     pub(crate) fn deletes_behind(&self, version: Version) -> Vec<Rc<Tombstone>> {
         let files = self.files.borrow();
         let all = files.iter().flat_map(|set| set.tombstones.iter());
         all.filter(|delete| delete.predicate.before.is_some_and(|before| before > version)).cloned().collect()
     }
 
-    /// Something is deleted: series, fields and tag keys may be gone, and would be new if they came again.
+    /// Forgets which series, fields and tag keys have been seen. A delete may have removed them, so they must
+    /// count as new when they are written again.
     pub(crate) fn forget_met(&self) {
         self.cache.borrow().index.borrow_mut().forget_met();
     }
 
-    /// Counts a batch that was written.
+    /// Adds a written batch to the write statistics.
     pub(crate) fn note_write(&self, inserted: Inserted) {
         let mut writes = self.writes.get();
         writes.batches += 1;
@@ -421,18 +434,19 @@ impl<D: Disk> Shard<D> {
         self.writes.set(writes);
     }
 
-    /// Counts rows that were rejected for their types.
+    /// Counts rows that were rejected because of a field type conflict.
     pub(crate) fn count_rejected(&self, rows: u64) {
         let writes = self.writes.get();
         self.writes.set(ShardWrites { points_dropped: writes.points_dropped + rows, ..writes });
     }
 
-    /// An entry of a WAL is applied.
+    /// Records that a WAL entry has been applied to the hot generation.
     pub(crate) fn note_through(&self, wal_id: u64, sequence: u64) {
         note_through(&mut self.hot_through.borrow_mut(), wal_id, sequence);
     }
 
-    /// The same of a delete with this version: until the generation is in a file, a replay may bring it again.
+    /// Records that a delete has been applied. The hot generation also tracks its version, because WAL replay
+    /// can repeat the delete until that generation is snapshotted.
     pub(crate) fn note_delete(&self, wal_id: u64, sequence: u64, version: Option<Version>) {
         self.note_through(wal_id, sequence);
         if let Some(version) = version.filter(|_| self.keeps_versions()) {
@@ -440,30 +454,32 @@ impl<D: Disk> Shard<D> {
         }
     }
 
-    /// Whether there are rows, or WAL entries applied, that no manifest knows of.
+    /// Returns whether there are rows or applied WAL entries that the manifest does not cover.
     pub(crate) fn needs_snapshot(&self) -> bool {
         self.cache.borrow().sealed.is_some() || !self.hot_through.borrow().is_empty()
     }
 
-    /// Whether there are rows whose durable copy is in another core's WAL.
+    /// Returns whether any cached rows are durable only in another core's WAL.
     pub(crate) fn has_rows_of_other_wals(&self, own: u64) -> bool {
         let is_other =
             |marks: &RefCell<Vec<(u64, u64)>>| marks.borrow().iter().any(|(wal_id, _)| *wal_id != own);
         is_other(&self.hot_through) || is_other(&self.sealed_through)
     }
 
-    /// Starts a new hot generation, unless one is sealed already; the sealed one takes no more rows. `unfinished` counts as
-    /// being in the new generation, not in the sealed one.
+    /// Seals the hot generation and starts a new one, unless a sealed generation already exists. The sealed
+    /// generation accepts no more rows. `partial_record` is attributed to the new generation.
     pub(crate) fn seal(&self, unfinished: Option<Unfinished>) {
         self.begin_generation(unfinished);
         self.seam.set(None);
     }
 
-    /// Like [`seal`](Self::seal), but where rows came late just now, the sealed generation still takes those that belong
-    /// before the newest there is, for a while: cores that read requests side by side finish one before another that began
-    /// earlier. In two files such rows would have the blocks on both sides of the seam read and written anew.
+    /// Seals like [`seal`](Self::seal), but if recent batches arrived late, the sealed generation briefly
+    /// keeps accepting rows up to its newest timestamp.
     ///
-    /// The WAL entries that bring them count as being in the new generation, which holds what else they bring.
+    /// Cores parse requests concurrently, so a request can overtake an earlier one. If the late rows went to
+    /// the next file, compaction would have to re-encode the overlapping blocks of both files.
+    ///
+    /// The WAL entries of late rows are attributed to the new generation, which holds their other rows.
     pub(crate) fn seal_but_for_late(&self, unfinished: Option<Unfinished>) {
         self.put_held();
         let newest = self.cache.borrow().hot.borrow().time_range().end.saturating_sub(1);
@@ -472,12 +488,12 @@ impl<D: Disk> Shard<D> {
         }
     }
 
-    /// Whether the sealed generation still takes rows.
+    /// Returns whether the sealed generation still accepts late rows.
     pub(crate) fn takes_late(&self) -> bool {
         self.seam.get().is_some()
     }
 
-    /// False when one is sealed already.
+    /// Seals the hot generation and starts a new one. Returns false if a sealed generation already exists.
     fn begin_generation(&self, unfinished: Option<Unfinished>) -> bool {
         self.put_held();
         let mut cache = self.cache.borrow_mut();
@@ -499,17 +515,18 @@ impl<D: Disk> Shard<D> {
         true
     }
 
-    /// Up to which sequences the sealed generation reaches.
+    /// Returns the last sequence number that the sealed generation contains for each WAL ID.
     pub(crate) fn sealed_through(&self) -> Vec<(u64, u64)> {
         self.sealed_through.borrow().clone()
     }
 
-    /// Whether the files in force differ from what the manifest on the disk says.
+    /// Returns whether the in-memory file set differs from the on-disk manifest.
     pub(crate) fn is_ahead(&self) -> bool {
         self.is_ahead.get()
     }
 
-    /// Tombstones come into force, or out of it, without the manifest on the disk.
+    /// Replaces the in-memory file set without writing the manifest, for example to apply or roll back
+    /// tombstones.
     pub(crate) fn go_ahead(&self, set: FileSet<D>, is_ahead: bool) {
         if is_ahead {
             self.forget_met();
@@ -518,7 +535,8 @@ impl<D: Disk> Shard<D> {
         self.is_ahead.set(is_ahead);
     }
 
-    /// The manifest was switched: the files change, and with `is_snapshotted` the sealed generation is in them.
+    /// Installs the file set of a newly committed manifest. If `is_snapshotted` is set, the files contain the
+    /// sealed generation, which is then dropped.
     pub(crate) fn switch(&self, set: FileSet<D>, is_snapshotted: bool) {
         self.put_held();
         self.go_ahead(set, false);
@@ -531,7 +549,7 @@ impl<D: Disk> Shard<D> {
     }
 }
 
-/// Raises a WAL's mark in a list of (WAL id, sequence).
+/// Raises a WAL's sequence number in a list of (WAL ID, sequence number) pairs.
 pub(crate) fn note_through(marks: &mut Vec<(u64, u64)>, wal_id: u64, sequence: u64) {
     match marks.iter_mut().find(|(id, _)| *id == wal_id) {
         Some((_, known)) => *known = (*known).max(sequence),
@@ -539,11 +557,12 @@ pub(crate) fn note_through(marks: &mut Vec<(u64, u64)>, wal_id: u64, sequence: u
     }
 }
 
-/// Lets quiet series go when they are most of the index. Views keep the old index and generation.
+/// Drops idle series from the index if they make up at least half of it. Existing views keep the old index
+/// and generation.
 fn shrink_index(cache: &mut CacheView) {
     let (live, all) = (cache.hot.borrow().series(), cache.index.borrow().len() as u64);
     if live == 0 {
-        // Those that come next are most likely the same again.
+        // The same series will probably be written again, so size the new index for them.
         let versions = cache.hot.borrow().versions_kept();
         *cache = CacheView::expecting(all as usize);
         if let Some((version, _)) = versions {

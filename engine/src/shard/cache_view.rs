@@ -1,4 +1,4 @@
-//! The rows of a shard that are not in files, as scans read them: of both generations, series by series.
+//! Reads a shard's cached rows series by series, across the sealed and hot generations.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -14,14 +14,14 @@ use crate::model::{FieldType, Rows, TimeRange, Version, series_key};
 use crate::pace::Pace;
 use crate::pace::sorted::sorted;
 
-/// Fields that rows are taken to have where it is not known which are wanted: many.
+/// The field count that is assumed when a read selects all fields. It is deliberately high.
 const FIELDS_UNKNOWN: usize = 1024;
 
-/// Nanoseconds, about, that it takes to look at a row of a cache, and at a field of a shape.
+/// Approximate cost in nanoseconds of inspecting one cached row, and one field of a shape.
 const SURVEYED_NS: u64 = 8;
 const SURVEYED_FIELD_NS: u64 = 100;
 
-/// The rows of a shard that are not in files: what scans read, series by series.
+/// A scan's view of the rows of a shard that have not been written to files yet.
 #[derive(Clone)]
 pub struct CacheView {
     pub(super) index: Rc<RefCell<ActiveIndex>>,
@@ -34,7 +34,7 @@ impl CacheView {
         Self::expecting(0)
     }
 
-    /// An empty one that will probably have so many series.
+    /// Creates an empty view sized for the given number of series.
     pub(super) fn expecting(series: usize) -> Self {
         Self {
             index: Rc::new(RefCell::new(ActiveIndex::expecting(series))),
@@ -43,12 +43,12 @@ impl CacheView {
         }
     }
 
-    /// Whether there are no rows at all.
+    /// Returns whether both generations are empty.
     pub fn is_empty(&self) -> bool {
         self.hot.borrow().is_empty() && self.sealed.as_ref().is_none_or(|cache| cache.borrow().is_empty())
     }
 
-    /// A span that holds all timestamps.
+    /// Returns a range that covers all cached timestamps.
     pub fn time_range(&self) -> TimeRange {
         let hot = self.hot.borrow().time_range();
         match &self.sealed {
@@ -64,18 +64,19 @@ impl CacheView {
         }
     }
 
-    /// Active series in the order of their keys, as of now; some may have no rows (any more). Positions stay valid for
-    /// the life of the view.
+    /// Returns the currently active series in key order. Some may have no rows. The positions stay valid for
+    /// the lifetime of the view.
     pub async fn sorted(&self, pace: &Pace) -> Rc<Vec<SeriesPosition>> {
         sorted_positions(&self.index, pace).await
     }
 
-    /// The series of one measurement out of [`sorted`](Self::sorted), in the order of their keys.
+    /// Returns the series of one measurement in key order, given the result of [`sorted`](Self::sorted).
     pub fn of_measurement(&self, sorted: &[SeriesPosition], measurement: &[u8]) -> Vec<SeriesPosition> {
         let mut escaped = Vec::new();
         series_key::escape_measurement_into(&mut escaped, measurement);
         let index = self.index.borrow();
-        // Between `m` and `m,…` other measurements (`m!`) may sort: the bare key stands alone.
+        // Other measurements such as `m!` can sort between `m` and `m,…`, so look up the key without tags
+        // separately.
         let bare = sorted.partition_point(|&at| index.key(at) < escaped.as_slice());
         let mut found = Vec::new();
         if sorted.get(bare).is_some_and(|&at| index.key(at) == escaped) {
@@ -88,24 +89,24 @@ impl CacheView {
         found
     }
 
-    /// Gives the canonical key of a series to `read`.
+    /// Calls `read` with the canonical key of a series.
     pub fn with_key<T>(&self, position: SeriesPosition, read: impl FnOnce(&[u8]) -> T) -> T {
         read(self.index.borrow().key(position))
     }
 
-    /// An active series by its key.
+    /// Looks up an active series by key.
     pub fn find(&self, key: &[u8]) -> Option<SeriesPosition> {
         self.index.borrow().find(series_key::hash(key), key)
     }
 
-    /// Rows of a series here, duplicates counted.
+    /// Returns the number of cached rows of a series, including duplicates.
     pub fn row_count(&self, position: SeriesPosition) -> usize {
         let sealed = self.sealed.as_ref().map_or(0, |cache| cache.borrow().row_count(position));
         sealed + self.hot.borrow().row_count(position)
     }
 
-    /// A part of the rows of a series in time order, merged; `None` when there are none. Gives way in between where many are
-    /// out of order.
+    /// Returns the selected rows of a series, sorted and deduplicated, or `None` if there are none. Yields
+    /// periodically if many rows are out of order.
     pub async fn read(&self, position: SeriesPosition, part: Part<'_>, pace: &Pace) -> Option<Rows> {
         let part = Part { with_versions: part.with_versions || self.is_mixed(), ..part };
         let caches = || self.caches();
@@ -115,7 +116,8 @@ impl CacheView {
         {
             return self.read_at_once(position, part);
         }
-        // All begin before any gives way: what is deleted meanwhile is still read, of all of them.
+        // Start reading every generation before the first yield, so that a concurrent delete affects none of
+        // them.
         let begin = |cache: &Rc<RefCell<Cache>>| {
             let mut rows = ReusedRows::default();
             let walk = cache.borrow().begin_reading(&self.index.borrow(), position, part, &mut rows);
@@ -149,8 +151,8 @@ impl CacheView {
         self.sealed.iter().chain([&self.hot])
     }
 
-    /// Divides the rows of a series within `time` by time, so that those of each span can be read together: first and last time,
-    /// and how many times there are.
+    /// Splits the rows of a series within `time` into spans that are small enough to read at once. Returns
+    /// the first timestamp, last timestamp and timestamp count of each span.
     pub async fn spans(
         &self,
         position: SeriesPosition,
@@ -185,7 +187,7 @@ impl CacheView {
         together.map(|times| (times[0], times[times.len() - 1], times.len())).collect()
     }
 
-    /// Whether the sealed generation may have newer rows than the hot one.
+    /// Returns whether the sealed generation may have higher versions than the hot one.
     pub(super) fn is_mixed(&self) -> bool {
         let versions = |cache: &Rc<RefCell<Cache>>| cache.borrow().versions_kept();
         let sealed = self.sealed.as_ref().and_then(versions);
@@ -206,13 +208,13 @@ impl CacheView {
         }
     }
 
-    /// See [`Cache::time_of_first`].
+    /// Applies [`Cache::time_of_first`] to both generations and returns the earlier result.
     pub fn time_of_first(&self, position: SeriesPosition, time: TimeRange, rows: usize) -> Option<i64> {
         let of = |cache: &Rc<RefCell<Cache>>| cache.borrow().time_of_first(position, time, rows);
         self.sealed.iter().chain([&self.hot]).filter_map(of).min()
     }
 
-    /// See [`newest`].
+    /// Applies [`newest`] to both generations.
     pub fn newest(
         &self,
         position: SeriesPosition,
@@ -227,7 +229,7 @@ impl CacheView {
         }
     }
 
-    /// Fields of a measurement that rows in the cache were written with, with their types, sorted.
+    /// Returns the sorted names and types of a measurement's fields that occur in cached rows.
     pub fn fields_of(&self, measurement: &[u8]) -> Vec<(Vec<u8>, FieldType)> {
         let (hot, sealed) = (self.hot.borrow(), self.sealed.as_ref().map(|cache| cache.borrow()));
         self.index.borrow().fields_of(measurement, |shape| {
@@ -235,7 +237,7 @@ impl CacheView {
         })
     }
 
-    /// Names of the measurements in the cache, each once. Some may have no rows (any more).
+    /// Returns the distinct measurement names in the cache. Some may have no rows.
     pub fn measurements(&self) -> Vec<Vec<u8>> {
         let index = self.index.borrow();
         let mut names: Vec<Vec<u8>> = index.shapes().iter().map(|shape| shape.measurement.clone()).collect();
@@ -244,7 +246,8 @@ impl CacheView {
         names
     }
 
-    /// Takes the rows of a series within `time` out of both generations, with `before` only those of lesser versions.
+    /// Deletes the rows of a series within `time` from both generations. If `before` is set, deletes only
+    /// rows with a lower version.
     pub(crate) fn delete(&self, position: SeriesPosition, time: TimeRange, before: Option<Version>) {
         let index = self.index.borrow();
         if let Some(sealed) = &self.sealed {
@@ -253,7 +256,8 @@ impl CacheView {
         self.hot.borrow_mut().delete(&index, position, time, before);
     }
 
-    /// The least version of the hot generation, or of both; `None` where versions do not decide.
+    /// Returns the minimum version in the hot generation, or in both if `with_sealed` is set. Returns `None`
+    /// if versions are not tracked.
     pub(super) fn version_min(&self, with_sealed: bool) -> Option<Version> {
         let sealed = self.sealed.as_ref().filter(|_| with_sealed);
         let kept = sealed.into_iter().chain([&self.hot]).filter_map(|cache| cache.borrow().versions_kept());
@@ -268,7 +272,7 @@ impl CacheView {
         self.sealed.as_ref()
     }
 
-    /// What both generations hold.
+    /// Returns the combined size of both generations.
     pub(crate) fn size(&self) -> CacheSize {
         let size_of = |cache: &RefCell<Cache>| {
             let cache = cache.borrow();
@@ -285,7 +289,7 @@ impl CacheView {
     }
 }
 
-/// Adds rows that came later.
+/// Appends `later` to `all`, without copying if `all` is empty.
 fn join(all: &mut Rows, later: Rows) {
     if all.is_empty() {
         *all = later;
@@ -294,8 +298,10 @@ fn join(all: &mut Rows, later: Rows) {
     }
 }
 
-/// Puts rows of the hot generation behind those of the sealed one. Where versions were not asked for all of these are newer,
-/// and only a generation whose rows were out of order may have them.
+/// Appends rows of the hot generation to those of the sealed one.
+///
+/// If versions were not requested, all hot rows are newer. Versions are then stripped from both sides,
+/// because only a generation with out-of-order rows would have returned any.
 fn append_newer(rows: &mut Rows, mut newer: Rows, part: Part<'_>) {
     if !part.with_versions {
         [&mut *rows, &mut newer]

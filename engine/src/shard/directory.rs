@@ -1,4 +1,4 @@
-//! The files in a shard's directory: which of them the engine created, and when they may be removed.
+//! Classifies the files in a shard's directory and decides when they may be removed.
 //!
 //!     manifest, manifest.new         see compact/manifest.rs
 //!     000000007.tsm                  a finished file
@@ -6,7 +6,7 @@
 //!     000000000.tsm.<16 hex digits>  a file being received
 //!     000000007.tsm.orphan-<n>       a finished file that was found without any manifest
 //!
-//! Everything else is foreign and is never removed.
+//! The engine did not create any other file, and never removes one.
 
 use crate::compact::file::{SUFFIX, file_name};
 use crate::compact::manifest::Manifest;
@@ -25,7 +25,7 @@ enum Kind {
     Orphan,
 }
 
-/// Returns the kind of file that the engine gives this name, if any.
+/// Classifies a file name. Returns `None` if the engine does not create files with this name.
 fn kind_of(name: &str) -> Option<Kind> {
     if matches!(name, MANIFEST | "manifest.new") {
         return Some(Kind::Manifest);
@@ -42,10 +42,12 @@ fn kind_of(name: &str) -> Option<Kind> {
     }
 }
 
-/// Removes the files that `manifest` does not name, and returns the paths of those that were set aside instead.
+/// Removes the files that `manifest` does not list. Returns the paths of files that were renamed to orphans
+/// instead.
 ///
-/// Without a manifest on disk nothing shows that a finished file is obsolete. The server may have stopped during the shard's
-/// first snapshot, but the manifest may also be lost. Such a file is renamed, so that no new file replaces it.
+/// Without a manifest on disk, nothing proves that a finished file is obsolete. The server may have stopped
+/// during the shard's first snapshot, but the manifest may also have been lost. Such a file is renamed so
+/// that no new file overwrites it.
 pub(super) async fn remove_leftovers<D: Disk>(
     disk: &D,
     folder: &str,
@@ -74,9 +76,9 @@ pub(super) async fn remove_leftovers<D: Disk>(
     Ok(orphans)
 }
 
-/// Removes the directory of a dropped shard whose files are closed. After an error the call can be repeated.
+/// Removes the directory of a dropped shard whose files are closed. Safe to retry after an error.
 pub(crate) async fn remove_directory<D: Disk>(disk: &D, folder: &str) -> Result<Removed> {
-    // Listing syncs the directory, so the manifest is gone for good before any file that it names.
+    // Listing syncs the directory, so the manifest is durably removed before any file that it lists.
     disk.remove_file(&format!("{folder}/{MANIFEST}")).await?;
     remove_own_files(disk, folder, |name| kind_of(name).is_some()).await
 }

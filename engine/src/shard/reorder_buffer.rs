@@ -1,10 +1,12 @@
-//! The last batches of a shard, held back for a while: of cores that read requests side by side one ends before another that
-//! began earlier, and the rows which that one brings belong before.
+//! Briefly buffers a shard's most recent batches to restore their time order. Cores parse requests
+//! concurrently, so a request can overtake an earlier one.
 //!
-//! Rows that enter a cache in order of time cost less there, when they are read and when files are merged: with two cores of
-//! which each reads half of the requests, one part in six came late, and all of it cost a twentieth of the CPU. Nobody sees
-//! that batches are held, since whoever looks at the cache has them put there first. So only those are held that bring nothing
-//! but rows, and all of them: no new series or shape, none without room.
+//! Rows that enter the cache in time order are cheaper to store, read and compact. In a measurement with two
+//! cores that each parsed half of the requests, one batch in six arrived late, which cost 5% of the CPU time.
+//!
+//! Buffering is invisible to readers because every read flushes the buffer first. A batch is therefore
+//! buffered only if inserting it has no effect other than adding all of its rows: it must have no new series
+//! or shapes, and it must fit in the cache.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,41 +15,43 @@ use super::CacheView;
 use crate::cache::{Cache, Inserted, Places};
 use crate::model::Batch;
 
-/// Batches held; a late one may have been overtaken by so many.
+/// Capacity in batches. A late batch can be moved ahead of at most this many others.
 const HELD_MAX: usize = 4;
 
-/// Bytes of a batch that is held. Whoever looks waits until all are put into the cache: no longer than for one large request.
+/// Larger batches are not buffered. A reader waits for the flush, which should take no longer than one large
+/// write.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// After somebody looked, so many batches are not held: where there are questions all the time, none is to wait for this.
+/// The number of batches that bypass the buffer after a read has flushed it, so that frequent queries rarely
+/// wait for a flush.
 const PAUSE: u32 = 64;
 
-/// A batch, and where its rows belong.
+/// A batch with the index positions of its series and shapes.
 pub(super) struct Placed {
     pub batch: Batch,
     pub places: Places,
 }
 
-/// Batches in the order in which they belong into the cache.
+/// Buffered batches, in the order in which they will enter the cache.
 #[derive(Default)]
 pub(super) struct ReorderBuffer {
     batches: Vec<Placed>,
-    /// So many more are not held.
+    /// The number of upcoming batches that bypass the buffer.
     pause: u32,
 }
 
 impl ReorderBuffer {
-    /// Bytes of the batches.
+    /// Returns the total size of the buffered batches.
     pub fn bytes(&self) -> u64 {
         self.batches.iter().map(|held| held.batch.as_bytes().len() as u64).sum()
     }
 
-    /// The greatest timestamp; without batches the least there is.
+    /// Returns the maximum buffered timestamp, or `i64::MIN` if the buffer is empty.
     pub fn time_max(&self) -> i64 {
         self.batches.iter().map(|held| held.batch.times().1).max().unwrap_or(i64::MIN)
     }
 
-    /// Whether a batch may be put into the caches later than it is acknowledged.
+    /// Returns whether the batch may be acknowledged now and inserted into the cache later.
     pub fn takes(&mut self, placed: &Placed, caches: &CacheView) -> bool {
         if self.pause > 0 {
             self.pause -= 1;
@@ -56,7 +60,7 @@ impl ReorderBuffer {
         let batches = || self.batches.iter().chain([placed]).map(|placed| &placed.batch);
         let has_room = |cache: &Rc<RefCell<Cache>>| cache.borrow().has_room_for(batches());
         let (first, last) = placed.batch.times();
-        // Rows of one moment are of as many series: hardly any of them comes before another one of its own.
+        // A batch with a single timestamp has about one row per series, so reordering it gains little.
         first < last
             && placed.batch.as_bytes().len() <= HELD_BYTES_MAX
             && has_room(&caches.hot)
@@ -64,19 +68,19 @@ impl ReorderBuffer {
             && caches.hot.borrow().knows(&placed.places)
     }
 
-    /// Adds one that may be held; the first one, when there are enough.
+    /// Adds an accepted batch. If the buffer then exceeds its capacity, removes and returns the first batch.
     pub fn add(&mut self, placed: Placed) -> Option<Placed> {
         let later = self.batches.iter().rev().take_while(|held| placed.belongs_before(held)).count();
         self.batches.insert(self.batches.len() - later, placed);
         (self.batches.len() > HELD_MAX).then(|| self.batches.remove(0))
     }
 
-    /// Gives all of them away.
+    /// Removes and returns all batches.
     pub fn take(&mut self) -> Vec<Placed> {
         std::mem::take(&mut self.batches)
     }
 
-    /// Somebody looks.
+    /// Records a read. If the read forces a flush, the next batches bypass the buffer.
     pub fn note_look(&mut self) {
         if !self.batches.is_empty() {
             self.pause = PAUSE;
@@ -85,20 +89,22 @@ impl ReorderBuffer {
 }
 
 impl Placed {
-    /// What putting it into a cache does that takes all of it.
+    /// Returns the counts that inserting the whole batch will produce.
     pub fn inserted(&self) -> Inserted {
         self.places.inserted(&self.batch)
     }
 
-    /// Whether it may be put there before a batch that came earlier: all its rows are older, or as old as that one's first and
-    /// of other series. Of two rows of one series and time the one that came last must win.
+    /// Returns whether this batch may be inserted before `buffered`, which arrived earlier.
+    ///
+    /// For the same series and timestamp, the last write must win. Every row must therefore be older than the
+    /// first timestamp of `buffered`, or have that timestamp but belong to a different series.
     fn belongs_before(&self, held: &Self) -> bool {
         let ((_, last), (first, _)) = (self.batch.times(), held.batch.times());
         last < first || last == first && !self.shares_series_with(held, first)
     }
 
     fn shares_series_with(&self, other: &Self, time: i64) -> bool {
-        // Positions are dense: a bit for each costs a tenth of a set of them.
+        // Series positions are dense, so a bitmap costs about a tenth as much as a set.
         let mut theirs: Vec<u64> = Vec::new();
         for series in other.series_at(time) {
             let word = series / 64;
@@ -131,7 +137,7 @@ mod tests {
         Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) })
     }
 
-    /// Rows of (series, time, value).
+    /// Builds a batch from (series, time, value) rows.
     fn batch(rows: impl IntoIterator<Item = (u8, i64, i64)>) -> Batch {
         let mut builder = BatchBuilder::new();
         let mut series = [None; 4];
@@ -156,7 +162,7 @@ mod tests {
             let rows = (nth * ROWS..(nth + 1) * ROWS).map(|time| (0, time, time));
             shard.insert_in_order(batch(rows), 0, 1).0.rows as i64
         };
-        // That it happens is not known before.
+        // Buffering starts only after the first late batch.
         assert_eq!(write(1) + write(0), 2 * ROWS);
         shard.seal(None);
         assert_eq!([2, 3, 5, 4, 9, 8, 7, 6].map(write), [ROWS; 8]);
@@ -186,15 +192,15 @@ mod tests {
             shard.cache.borrow().size().rows
         };
         assert_eq!((write(&[(0, 5, 1)]), write(&[(1, 5, 1)]), shard.late.get()), (1, 2, 0));
-        // One that is late: the next ones of several times are held back.
+        // After a late batch, batches with several timestamps are buffered.
         assert_eq!((write(&[(0, 4, 1)]), write(&[(0, 6, 1)]), write(&[(0, 7, 1), (0, 8, 1)])), (3, 4, 4));
     }
 
     #[derive(Debug, Clone)]
     enum Step {
-        /// Rows of about so old a batch.
+        /// Writes a batch whose timestamps are close together.
         Write(Vec<(u8, i64, i64)>),
-        Look,
+        Read,
         Seal,
     }
 
@@ -202,17 +208,18 @@ mod tests {
         let row = (0..4u8, 0..4i64, any::<i64>());
         let rows = (0..40i64, prop::collection::vec(row, 1..9));
         prop_oneof![
-            9 => rows.prop_map(|(about, rows)| {
-                Step::Write(rows.into_iter().map(|(series, time, value)| (series, 3 * about + time, value)).collect())
+            9 => rows.prop_map(|(base, rows)| {
+                let rows = rows.into_iter().map(|(series, time, value)| (series, 3 * base + time, value));
+                Step::Write(rows.collect())
             }),
-            1 => Just(Step::Look),
+            1 => Just(Step::Read),
             1 => Just(Step::Seal),
         ]
     }
 
     proptest! {
         #[test]
-        fn rows_are_read_as_if_each_batch_had_entered_when_it_came(steps in prop::collection::vec(step(), 0..40)) {
+        fn reordering_does_not_change_read_results(steps in prop::collection::vec(step(), 0..40)) {
             let (plain, ordered) = (shard(), shard());
             for step in steps {
                 match step {
@@ -221,7 +228,7 @@ mod tests {
                         let expected = plain.insert(&rows, 0, 1);
                         prop_assert_eq!(ordered.insert_in_order(rows, 0, 1), expected);
                     }
-                    Step::Look => drop(ordered.cache()),
+                    Step::Read => drop(ordered.cache()),
                     Step::Seal => [&plain, &ordered].into_iter().for_each(|shard| shard.seal(None)),
                 }
             }

@@ -1,4 +1,4 @@
-//! What a view of the caches reads while others go on.
+//! Tests of cache reads during concurrent changes, and of new-series detection.
 
 use futures_lite::future::{block_on, poll_once};
 
@@ -24,7 +24,7 @@ fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = 
     cache.borrow_mut().insert(&mut view.index.borrow_mut(), &builder.finish(1, 1));
 }
 
-/// Two generations of rows that came in no order, some of them of the same times.
+/// Builds two generations of unsorted rows with some timestamps in common.
 fn view() -> CacheView {
     let mut view = CacheView::new();
     let sealed = Rc::new(RefCell::new(Cache::new()));
@@ -53,9 +53,9 @@ fn rows_out_of_order_are_read_with_others_in_between_as_they_were_at_the_beginni
                 insert(&view, &view.hot, (0..20_000).map(|row| 40_000 + row * 7_919 % 20_011), -1);
             }
         }
-        assert!(gave_way > 10, "{gave_way} times");
+        assert!(gave_way > 10, "only {gave_way} polls");
         let mut read = read.flatten().expect("there are rows");
-        // Which field was seen first depends on the way.
+        // The field order depends on the read path.
         if read.fields != expected.fields {
             read.fields.reverse();
             read.columns.reverse();
@@ -85,21 +85,22 @@ fn series_and_fields_are_new_until_they_were_met_and_again_after_a_delete() {
         shard.insert(&builder.finish(1, 1), 0, 1).1
     };
     assert!(is_new(b"a", b"f"));
-    assert!(is_new(b"b", b"f"), "a series");
-    assert!(is_new(b"b", b"g"), "a field");
+    assert!(is_new(b"b", b"f"), "new series");
+    assert!(is_new(b"b", b"g"), "new field");
     assert!(!is_new(b"a", b"g"), "both are known");
 
     shard.seal(None);
-    assert!(!is_new(b"a", b"f"), "the next generation meets what the one before had");
+    assert!(!is_new(b"a", b"f"), "seen series must carry over to the next generation");
 
     let (cache, all) = (shard.cache(), TimeRange::ALL);
     cache.delete(0, all, None);
     shard.forget_met();
-    assert!(is_new(b"a", b"f"), "it comes back");
+    assert!(is_new(b"a", b"f"), "a deleted series must count as new");
     assert!(!is_new(b"a", b"f"));
-    assert!(is_new(b"b", b"f"), "any other may have gone as well");
+    assert!(is_new(b"b", b"f"), "a delete must reset all series");
 
-    // What a delete leaves is written anew; that is no entrance, as positions may change before the next insert.
+    // Rewriting the rows that survive a delete must not report the series as added, because positions may
+    // change before the next insert.
     let row_at = |time| {
         let (key, mut builder) = (SeriesKey::build(b"m", &[(b"t", b"c")]), BatchBuilder::new());
         let (series, fields) = (builder.add_series(key.hash(), &key.0), [(FieldType::Integer, &b"f"[..])]);
