@@ -1,9 +1,11 @@
-//! The active series of one shard: key → position, the sorted order of the keys, and the shapes of their rows.
+//! In-memory index of one shard's active series. It maps series keys to positions, and stores the sorted
+//! order of the keys and the shapes of their rows.
 //!
-//! A position is handed out in order of arrival and stays for the life of the index object; keys are never removed. When
-//! most series have gone quiet the shard starts a new object with those that are left (a reader keeps its old one).
+//! Positions are assigned in order of arrival and stay valid for the life of the index; keys are never
+//! removed. When most series have become idle, the shard builds a new index from the remaining ones. Existing
+//! readers keep using the old index.
 //!
-//! Memory per series: 16 B (where the key stands, its hash) + 10 to 20 B (hash table) + 4 B (sorted order) + the key.
+//! Memory per series: 16 B (key location and hash) + 10 to 20 B (hash table) + 4 B (sorted order) + the key.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,17 +18,18 @@ use crate::model::{Batch, Field, FieldType, SeriesTable, ShapeRef};
 use crate::pace::Pace;
 use crate::prefetch::prefetch;
 
-/// A series of one [`ActiveIndex`].
+/// Identifies a series within one [`ActiveIndex`].
 pub type SeriesPosition = u32;
-/// A shape of one [`ActiveIndex`].
+/// Identifies a shape within one [`ActiveIndex`].
 pub type ShapePosition = u32;
 
-/// No series has it.
+/// A sentinel that is never assigned to a series.
 pub const NO_POSITION: SeriesPosition = u32::MAX;
-/// As many misses as a core can wait for at once, and some.
+/// Number of lookups that are prefetched together. Slightly more than the number of cache misses that a CPU
+/// core can have outstanding.
 const LOOKED_UP_TOGETHER: usize = 24;
 
-/// A series that is looked up: where its key stands, and the first position with its hash.
+/// A lookup in progress: the key's range in the key buffer, and the first position with a matching hash.
 #[derive(Debug, Clone, Copy, Default)]
 struct Wanted {
     hash: u64,
@@ -35,36 +38,35 @@ struct Wanted {
     likely: Option<SeriesPosition>,
 }
 
-/// Bytes of a page of keys. A key longer than this has a page of its own.
+/// Size of a key page. A longer key gets a page of its own.
 const KEY_PAGE_BYTES: usize = 32 << 10;
 
-/// A measurement and the fields of its rows, in the order of their values.
+/// A measurement and the fields of a row, in the order in which the row stores their values.
 #[derive(Debug)]
 pub struct Shape {
     pub measurement: Vec<u8>,
     pub fields: Vec<Field>,
 }
 
-/// One per shard that takes writes; ends when the shard goes cold.
+/// The active series of a shard that is receiving writes. Dropped when the shard goes cold.
 #[derive(Debug, Default)]
 pub struct ActiveIndex {
     slots: Slots,
     entries: Vec<Entry>,
     pages: Vec<Vec<u8>>,
     key_bytes: u64,
-    /// All positions below `sorted.len()`, in the order of their keys.
+    /// All positions below `sorted.len()`, ordered by key.
     sorted: Rc<Vec<SeriesPosition>>,
     shapes: Vec<Rc<Shape>>,
     shape_positions: HashMap<Vec<u8>, ShapePosition>,
-    /// By measurement.
     shapes_of: HashMap<Vec<u8>, Vec<ShapePosition>>,
     shape_bytes: u64,
-    /// Bits by position: those that were met with rows since the last delete.
+    /// Bitmaps, indexed by position, of the series and shapes that have received rows since the last delete.
     series_met: Vec<u64>,
     shapes_met: Vec<u64>,
 }
 
-/// Sets a bit; whether it was not set before.
+/// Sets a bit. Returns true if it was previously clear.
 fn set_bit(words: &mut Vec<u64>, at: u32) -> bool {
     let (word, bit) = (at as usize / 64, 1 << (at % 64));
     if words.len() <= word {
@@ -75,14 +77,14 @@ fn set_bit(words: &mut Vec<u64>, at: u32) -> bool {
     is_new
 }
 
-/// Whether a key is `beginning` (`None`: it is none) and then `end`.
+/// Returns whether `key` equals `prefix` followed by `suffix`. A `prefix` of `None` never matches.
 #[inline(always)]
 fn is_key(key: &[u8], beginning: Option<&[u8]>, end: &[u8]) -> bool {
     let parts = beginning.and_then(|beginning| Some((key.split_at_checked(beginning.len())?, beginning)));
     parts.is_some_and(|((start, rest), beginning)| are_equal(start, beginning) && are_equal(rest, end))
 }
 
-/// Compares texts as long as parts of keys are, without a call.
+/// Compares two slices, avoiding a `memcmp` call for the typical lengths of key fragments.
 #[inline(always)]
 fn are_equal(a: &[u8], b: &[u8]) -> bool {
     match a.len() {
@@ -94,7 +96,7 @@ fn are_equal(a: &[u8], b: &[u8]) -> bool {
     }
 }
 
-/// Compares the first and the last bytes: all of a text of one to two times as many.
+/// Compares the first and last `N` bytes, which covers every byte of slices of length `N` to `2 * N`.
 #[inline(always)]
 fn are_ends_equal<const N: usize>(a: &[u8], b: &[u8]) -> bool {
     a.first_chunk::<N>() == b.first_chunk::<N>() && a.last_chunk::<N>() == b.last_chunk::<N>()
@@ -104,12 +106,12 @@ fn are_ends_equal<const N: usize>(a: &[u8], b: &[u8]) -> bool {
 struct Entry {
     hash: u64,
     page: u32,
-    /// Offset in the page (below 2^15) in the upper bits, length (at most 2^17) in the lower 17.
+    /// The key's offset in the page (upper 15 bits) and its length (lower 17 bits).
     place: u32,
 }
 
 const LENGTH_BITS: u32 = 17;
-/// Longest series key an index takes, in bytes. Line protocol allows 65,535.
+/// Maximum length of a series key in the index, in bytes. Line protocol allows 65,535.
 pub const KEY_BYTES_MAX: usize = (1 << LENGTH_BITS) - 1;
 const _: () = assert!(KEY_PAGE_BYTES <= 1 << (32 - LENGTH_BITS));
 
@@ -118,12 +120,13 @@ impl ActiveIndex {
         Self::default()
     }
 
-    /// An empty index that will probably have so many series.
+    /// Creates an empty index that is expected to grow to `series` series.
     pub fn expecting(series: usize) -> Self {
         Self { slots: Slots::expecting(series), ..Self::default() }
     }
 
-    /// An empty index in which shapes keep their positions: for a shard most of whose series have gone quiet.
+    /// Creates an index with no series that preserves the shapes and their positions. Used when most of a
+    /// shard's series have become idle.
     pub fn successor(&self) -> Self {
         Self {
             shapes: self.shapes.clone(),
@@ -134,7 +137,7 @@ impl ActiveIndex {
         }
     }
 
-    /// Number of series; positions are below it.
+    /// Returns the number of series. All positions are less than this.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
@@ -143,7 +146,7 @@ impl ActiveIndex {
         self.entries.is_empty()
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> u64 {
         (self.entries.capacity() * size_of::<Entry>() + self.sorted.capacity() * 4) as u64
             + self.slots.bytes()
@@ -160,13 +163,13 @@ impl ActiveIndex {
         &self.pages[entry.page as usize][start..start + length]
     }
 
-    /// Asks for what [`key`](Self::key) reads first.
+    /// Prefetches the entry that [`key`](Self::key) reads first.
     #[inline]
     pub fn prefetch_entry(&self, position: SeriesPosition) {
         prefetch(&self.entries, position as usize);
     }
 
-    /// Asks for the bytes of a key, whose entry was asked for before.
+    /// Prefetches the bytes of a key. Call [`prefetch_entry`](Self::prefetch_entry) first.
     #[inline]
     pub fn prefetch_key(&self, position: SeriesPosition) {
         if let Some(entry) = self.entries.get(position as usize) {
@@ -196,14 +199,16 @@ impl ActiveIndex {
         self.entries[position as usize].hash == hash && self.key(position) == key
     }
 
-    /// The positions of a batch's series, made when they are new; [`NO_POSITION`] of a key longer than [`KEY_BYTES_MAX`].
+    /// Returns the position of each series in the batch, inserting new series. A key longer than
+    /// [`KEY_BYTES_MAX`] gets [`NO_POSITION`].
     ///
-    /// A sender repeats the order of its series: the next one mostly has the next position, and is compared where it
-    /// stands. Others are looked up in groups, so that what is not in the processor's caches is waited for once per group.
+    /// Clients tend to send series in the same order every time, so the fast path compares each key with the
+    /// one at the next position, without a hash lookup. Other series are looked up in groups, so that their
+    /// cache misses overlap.
     pub fn positions_of(&mut self, batch: &Batch) -> Vec<SeriesPosition> {
         let mut found = Vec::with_capacity(batch.series_count());
         let mut table = batch.series();
-        // The key before, then those of a group.
+        // Holds the previous key, followed by the keys of the current group.
         let mut keys: Vec<u8> = Vec::new();
         loop {
             let last = self.take_recurring(&mut table, &mut found).map(|position| self.key(position));
@@ -217,7 +222,8 @@ impl ActiveIndex {
         }
     }
 
-    /// Takes series from the table as long as each has the position after the one before; the last of them, if any.
+    /// Consumes series from `table` as long as their positions are consecutive. Returns the last position
+    /// consumed, if any.
     #[inline]
     fn take_recurring(
         &self,
@@ -242,8 +248,10 @@ impl ActiveIndex {
         last
     }
 
-    /// Takes a group of series from the table, the key of the one before standing in `keys`, that of the last one
-    /// afterwards; false when there is none left.
+    /// Consumes and looks up one group of series from `table`. Returns false if the table was already
+    /// exhausted.
+    ///
+    /// On entry, `keys` holds the previous key. On return, it holds the last key of the group.
     fn take_group(
         &mut self,
         table: &mut SeriesTable<'_>,
@@ -282,7 +290,8 @@ impl ActiveIndex {
         !group.is_empty()
     }
 
-    /// The position of a series, made when it is new. `None` for a key longer than [`KEY_BYTES_MAX`].
+    /// Returns the position of a series, inserting the series if it is new. Returns `None` for a key longer
+    /// than [`KEY_BYTES_MAX`].
     #[inline]
     pub fn position(&mut self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
         if let Some(position) = self.find(hash, key) {
@@ -298,7 +307,7 @@ impl ActiveIndex {
         let position = u32::try_from(self.entries.len()).ok().filter(|at| *at < NO_POSITION - 1)?;
         let has_room = self.pages.last().is_some_and(|page| page.len() + key.len() <= page.capacity());
         if !has_room {
-            // Small shards stay small: the first pages are short, later ones full size.
+            // The first pages are smaller, so that small shards use little memory.
             let page = KEY_PAGE_BYTES.min(1024 << self.pages.len().min(5)).max(key.len());
             self.pages.push(Vec::with_capacity(page));
             self.key_bytes += page as u64;
@@ -319,17 +328,17 @@ impl ActiveIndex {
         Some(position)
     }
 
-    /// Notes that a series has rows; whether it may have had none before.
+    /// Records that a series has rows. Returns true if it may have had none before.
     pub fn meet_series(&mut self, position: SeriesPosition) -> bool {
         set_bit(&mut self.series_met, position)
     }
 
-    /// As [`meet_series`](Self::meet_series), of a shape.
+    /// Records that a shape has rows. Returns true if it may have had none before.
     pub fn meet_shape(&mut self, position: ShapePosition) -> bool {
         set_bit(&mut self.shapes_met, position)
     }
 
-    /// Any series and shape may be without rows now.
+    /// Clears all marks, because a delete may have left any series or shape without rows.
     pub fn forget_met(&mut self) {
         self.series_met.fill(0);
         self.shapes_met.fill(0);
@@ -343,7 +352,7 @@ impl ActiveIndex {
         &self.shapes
     }
 
-    /// The position of a shape, made when it is new.
+    /// Returns the position of a shape, inserting the shape if it is new.
     pub fn shape_position(&mut self, shape: ShapeRef<'_>) -> ShapePosition {
         let key = shape_key(shape);
         if let Some(&position) = self.shape_positions.get(&key) {
@@ -363,7 +372,7 @@ impl ActiveIndex {
         position
     }
 
-    /// The fields of a measurement's shapes that pass, with their types, sorted, each once.
+    /// Returns the sorted, distinct field names and types of the measurement's shapes that `include` accepts.
     pub fn fields_of(
         &self,
         measurement: &[u8],
@@ -380,8 +389,9 @@ impl ActiveIndex {
         fields
     }
 
-    /// Sorts positions whose keys all begin with the same `depth` bytes: eight bytes of each key are compared as one
-    /// number, and only keys equal in them are looked at again.
+    /// Sorts positions by key. All keys must share their first `depth` bytes.
+    ///
+    /// The next eight bytes of each key are compared as one integer, and only ties are examined further.
     fn sort_by_key(&self, positions: &mut [SeriesPosition], depth: usize) {
         let Some(&first) = positions.first() else { return };
         if positions.len() == 1 {
@@ -408,7 +418,7 @@ impl ActiveIndex {
                 end += 1;
             }
             if end - start > 1 {
-                // Padding with zeros may have made unequal keys equal; where a key ends here they are compared whole.
+                // Zero padding can make different keys tie, so compare whole keys if any of them ends here.
                 let one_ends = positions[start..end].iter().any(|&at| self.key(at).len() <= depth + 8);
                 if one_ends || end - start <= 8 {
                     positions[start..end].sort_unstable_by(|&a, &b| self.key(a).cmp(self.key(b)));
@@ -421,8 +431,8 @@ impl ActiveIndex {
     }
 }
 
-/// All positions of the index in the order of their keys, at the moment of the call. Newcomers since the last call are
-/// sorted in runs and merged in, giving way to other work in between.
+/// Returns all positions that exist at the time of the call, ordered by key. Series added since the last call
+/// are sorted in runs and merged in, yielding between steps.
 pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &Pace) -> Rc<Vec<SeriesPosition>> {
     let (sorted, count) = {
         let index = index.borrow();
@@ -439,7 +449,7 @@ pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &Pace) -> Rc<V
         pace.spent(64 * run.len() as u64).await;
         runs.push(run);
     }
-    // Pairwise, so that each position moves as often as the logarithm of the runs.
+    // Merge pairwise, so that each position is moved O(log runs) times.
     while runs.len() > 1 {
         let mut merged = Vec::with_capacity(runs.len().div_ceil(2));
         let mut pairs = runs.into_iter();
@@ -495,7 +505,8 @@ fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// The eight bytes from `at` as a number that sorts as they do; zeros behind the end.
+/// Returns the eight bytes at offset `at` as a big-endian integer, which preserves their sort order. Pads
+/// with zeros past the end of the key.
 #[inline]
 fn eight_bytes(key: &[u8], at: usize) -> u64 {
     let rest = key.get(at..).unwrap_or_default();
@@ -505,7 +516,7 @@ fn eight_bytes(key: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// A shape's bytes for the map: names with their lengths, so that no two shapes share them.
+/// Encodes a shape as a map key. Names are length-prefixed, so different shapes get different keys.
 fn shape_key(shape: ShapeRef<'_>) -> Vec<u8> {
     let mut key = Vec::with_capacity(16 + 16 * shape.field_count());
     let measurement = shape.measurement();
@@ -532,7 +543,7 @@ mod tests {
             let key = format!("cpu,host=h{n}");
             assert_eq!(index.position(series_key::hash(key.as_bytes()), key.as_bytes()), Some(n));
         }
-        // A key with another one's hash is another series.
+        // A different key with the same hash does not match.
         let hash = series_key::hash(b"cpu,host=h7");
         assert_eq!(index.find(hash, b"cpu,host=h7"), Some(7));
         assert_eq!(index.find(hash, b"cpu,host=h8"), None);
@@ -556,7 +567,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the order of the series in a batch: that of the first one, parts of it, or another with newcomers.
+        /// Covers batches that repeat an earlier order, repeat parts of it, or reorder it and add new series.
         #[test]
         fn series_of_a_batch_are_found_as_one_by_one(
             batches in prop::collection::vec(prop::collection::vec((0u32..200, 1u32..60), 1..6), 1..6),
@@ -569,13 +580,13 @@ mod tests {
                     let key = format!("cpu,host=h{series:03}");
                     let hash = series_key::hash(key.as_bytes());
                     builder.add_series(hash, key.as_bytes());
-                    wanted.push(one_by_one.position(hash, key.as_bytes()).expect("short"));
+                    wanted.push(one_by_one.position(hash, key.as_bytes()).expect("key fits"));
                 }
                 prop_assert_eq!(together.positions_of(&builder.finish(1, 1)), wanted);
             }
         }
 
-        /// Positions come out in the order of their keys, however the newcomers arrive.
+        /// The order in which new series arrive must not affect the result.
         #[test]
         fn sorted_positions_follow_the_keys(
             keys in prop::collection::vec("(cpu|disk)?,[a\0]{0,20}[a-c]{0,3}", 1..200),

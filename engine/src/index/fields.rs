@@ -1,10 +1,11 @@
-//! Types of fields: per (shard group, measurement), the same for all shards of the group.
+//! Field types, tracked per shard group and measurement and shared by all shards of the group.
 //!
-//! [`FieldTypes`] is a core's copy. It only ever learns what the group's registrar answered, so a type in it is final
-//! while the group lives (or until its measurement loses its last series). [`Registrar`](super::registrar::Registrar) is the side
-//! that decides: first arrival wins.
+//! [`FieldTypes`] is a per-core cache. It stores only types confirmed by the group's
+//! [`FieldTypeAuthority`](super::registrar::FieldTypeAuthority), where the first type to arrive wins. A
+//! cached type is therefore final until the group is dropped or the measurement loses its last series.
 //!
-//! These types only decide which writes are accepted. Stored values keep their own (`model/mixed_types.rs`).
+//! These types only determine which writes are accepted. Stored values retain their own types (see
+//! `model/mixed_types.rs`).
 
 use std::cell::RefCell;
 
@@ -23,7 +24,7 @@ pub struct FieldDefinition {
 
 crate::coded_struct!(FieldDefinition { measurement, field, field_type });
 
-/// The fields of a batch whose types are unknown, as a series of bounded requests to the registrar.
+/// The fields of a batch whose types are unknown, split into bounded requests to the field type authority.
 ///
 /// Every definition holds a copy of its measurement's name, so all of them together can be thousands of times
 /// larger than the batch. Only one request is materialized at a time.
@@ -52,37 +53,37 @@ impl Iterator for UnknownFields<'_> {
     }
 }
 
-/// A field given with another type than it has; the facts of InfluxDB's error text.
+/// A field written with a type other than its existing one. Holds the details for InfluxDB's error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldTypeConflict {
     pub measurement: Vec<u8>,
     pub field: Vec<u8>,
-    /// The type in the refused point.
+    /// The type in the rejected point.
     pub given: FieldType,
-    /// The type the field has.
+    /// The field's existing type.
     pub existing: FieldType,
 }
 
-/// Names of a measurement's fields and their types.
+/// Maps the field names of a measurement to their types.
 pub type MeasurementFields = HashMap<Vec<u8>, FieldType>;
 
-/// A core's copy of the field types of the groups it has met.
+/// A core's cache of field types for the shard groups that it has seen.
 #[derive(Debug, Default)]
 pub struct FieldTypes {
     groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
     bytes: u64,
-    /// How often a measurement was forgotten: see [`look_up`].
+    /// Number of times that a measurement was removed. See [`look_up`].
     forgotten: u64,
 }
 
-/// Per shape of a batch: the conflict that refuses its rows.
+/// The result of checking a batch for field type conflicts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// By shape position; empty when nothing is refused.
+    /// Whether each shape's rows are rejected, indexed by shape position. Empty if there is no conflict.
     pub refused: Vec<bool>,
-    /// The conflict of the first refused row.
+    /// The conflict in the first rejected row.
     pub conflict: Option<FieldTypeConflict>,
-    /// Position of the first refused row, and how many are refused.
+    /// The index of the first rejected row, and the number of rejected rows.
     pub first_row: u32,
     pub rows: u32,
 }
@@ -92,7 +93,7 @@ impl FieldTypes {
         Self::default()
     }
 
-    /// Memory in use, roughly, in bytes.
+    /// Returns the approximate memory usage in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -105,12 +106,13 @@ impl FieldTypes {
         self.groups.get(&group)?.get(measurement)?.get(field).copied()
     }
 
-    /// Fields of a measurement with their types, unsorted.
+    /// Returns the fields of a measurement and their types, unsorted.
     pub fn fields(&self, group: ShardGroupId, measurement: &[u8]) -> Option<&MeasurementFields> {
         self.groups.get(&group)?.get(measurement)
     }
 
-    /// The fields of a batch that this copy does not know: what to ask the registrar, in the order of the batch.
+    /// Returns the fields of a batch that are not cached, in batch order. The caller must request their types
+    /// from the field type authority.
     pub fn unknown<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
         let group = self.groups.get(&group);
         let mut unknown = Vec::new();
@@ -130,7 +132,7 @@ impl FieldTypes {
         UnknownFields(unknown.into_iter())
     }
 
-    /// Takes over what the registrar answered.
+    /// Caches definitions confirmed by the field type authority.
     pub fn learn(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
         let measurements = self.groups.entry(group).or_default();
         for definition in definitions {
@@ -147,8 +149,10 @@ impl FieldTypes {
         }
     }
 
-    /// First arrival wins: the types that hold for `asked` (a field beyond the limit is left out), and those of them that
-    /// are new and to be made durable before they are learned.
+    /// Resolves the types of the `requested` fields. The first type to arrive wins.
+    ///
+    /// Returns the effective definitions and the subset that is new. Fields beyond the per-measurement limit
+    /// are omitted. The caller must make the new definitions durable before inserting them.
     pub fn decide(
         &self,
         group: ShardGroupId,
@@ -177,7 +181,8 @@ impl FieldTypes {
         (answer, new)
     }
 
-    /// Which rows of a batch are refused, and why the first of them is. None of one that was checked before.
+    /// Finds the rows of a batch that have a type conflict, and describes the first conflict. Rejects nothing
+    /// if the batch is already marked as checked.
     pub fn check(&self, group: ShardGroupId, batch: &Batch) -> Verdict {
         let mut verdict = Verdict::default();
         if batch.is_checked() {
@@ -220,7 +225,7 @@ impl FieldTypes {
         verdict
     }
 
-    /// Removes the rows with a type conflict from a batch, and marks it as checked.
+    /// Removes the rows with a type conflict from a batch, and marks the batch as checked.
     pub fn admit(&self, group: ShardGroupId, batch: &mut Batch) -> Verdict {
         let verdict = self.check(group, batch);
         if verdict.rows > 0 {
@@ -244,8 +249,10 @@ impl FieldTypes {
     }
 }
 
-/// Asks the registrar for types that `types` is about to learn, and asks once more if a measurement was forgotten
-/// meanwhile. The first response may then hold a freed type, which this core would keep enforcing.
+/// Calls `fetch` to get types from the field type authority, for insertion into `types`.
+///
+/// Retries once if a measurement was removed during the call. The first response may then contain a type that
+/// no longer applies, which this core would keep enforcing.
 pub async fn look_up<T, E, F: Future<Output = Result<T, E>>>(
     types: &RefCell<FieldTypes>,
     ask: impl Fn() -> F,
@@ -272,7 +279,7 @@ mod tests {
 
     const GROUP: ShardGroupId = ShardGroupId(1);
 
-    /// A batch of one row per entry: (field, value).
+    /// Builds a batch with one row per (field, value) pair.
     fn batch(rows: &[(&str, Value)]) -> Batch {
         let mut builder = BatchBuilder::new();
         let key = SeriesKey::build(b"m", &[]);
@@ -292,7 +299,7 @@ mod tests {
         let mut copy = FieldTypes::new();
         let batch = batch(&[("v", Value::Float(1.0)), ("w", Value::Boolean(true)), ("v", Value::Integer(1))]);
         let unknown: Vec<_> = copy.unknown(GROUP, &batch).flatten().collect();
-        assert_eq!(unknown.len(), 2, "each field is asked once, by its first type");
+        assert_eq!(unknown.len(), 2, "each field is requested once, with its first type");
         let (answer, new) = registrar.decide(GROUP, &unknown);
         assert_eq!((answer.len(), new.len()), (2, 2));
         registrar.learn(GROUP, &new);
@@ -310,7 +317,7 @@ mod tests {
                 existing: FieldType::Float,
             })
         );
-        // A late asker gets the type that stands.
+        // A later request gets the existing type.
         let late = FieldDefinition {
             measurement: b"m".to_vec(),
             field: b"v".to_vec(),
@@ -365,15 +372,15 @@ mod tests {
     #[test]
     fn a_lookup_that_overlaps_a_drop_is_repeated_once() {
         for (drops, expected) in [(false, 1), (true, 2)] {
-            let (types, asked) = (RefCell::new(FieldTypes::new()), std::cell::Cell::new(0));
-            let ask = || async {
+            let (types, calls) = (RefCell::new(FieldTypes::new()), std::cell::Cell::new(0));
+            let fetch = || async {
                 if drops {
                     types.borrow_mut().forget_measurement(GROUP, b"m");
                 }
-                asked.set(asked.get() + 1);
-                Ok::<_, ()>(asked.get())
+                calls.set(calls.get() + 1);
+                Ok::<_, ()>(calls.get())
             };
-            assert_eq!(futures_lite::future::block_on(look_up(&types, ask)), Ok(expected));
+            assert_eq!(futures_lite::future::block_on(look_up(&types, fetch)), Ok(expected));
         }
     }
 

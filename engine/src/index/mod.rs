@@ -1,8 +1,11 @@
-//! What series exist and under which tags.
+//! Indexes of series, tags and field types.
 //!
-//! Only ACTIVE series (with rows in the cache, or lately) are kept in memory, in [`active`]; all others are answered by the
-//! TSM files' own indexes. A write never reads a file: "new" means not active here. [`fields`] holds the types of fields,
-//! [`registrar`] decides them, [`tag_filter`] decides conditions on tags from keys alone.
+//! Only active series (those that have, or recently had, rows in the cache) are indexed in memory, in
+//! [`active`]. All other series are found through the indexes of the TSM files. A write never reads a file,
+//! so a "new" series is simply one that is not active.
+//!
+//! [`fields`] caches field types, the field type authority assigns them, and [`tag_filter`] evaluates tag
+//! conditions against series keys.
 
 pub mod active;
 pub mod fields;

@@ -1,10 +1,11 @@
-//! The side that decides field types: one core per shard group, durable in the journal `data/<group>/fields`.
+//! The field type authority. One core per shard group assigns field types and persists them in the journal
+//! `data/<group>/fields`.
 //!
-//! A record of the journal is one decision: some definitions, or a measurement forgotten. First arrival wins; what was
-//! answered once is never taken back while the measurement lives.
+//! The first type to arrive wins, and a type that has been returned never changes while its measurement
+//! exists. Each journal record either adds definitions or removes a measurement:
 //!
-//!     u8 0 definitions: per field varint length, measurement, u8 type, varint length, field
-//!     u8 1 forgotten:   measurement to the end
+//!     u8 0 definitions: per field: varint length, measurement, u8 type, varint length, field
+//!     u8 1 removal:     measurement (the rest of the record)
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,25 +20,26 @@ use crate::model::varint::put_varint;
 use crate::model::{FieldType, ShardGroupId};
 use crate::wait::Gate;
 
-/// Journals kept open at most; the oldest group's is closed for the next one. Groups take new fields one after the other.
+/// Maximum number of open journals. At the limit, the oldest group's journal is closed, because new fields
+/// usually arrive for one group after another.
 const JOURNALS_OPEN_MAX: usize = 32;
 
-/// One per core; decides for the groups whose registrar the core is.
+/// Assigns field types for the shard groups that this core is responsible for. One per core.
 pub struct Registrar<D: Disk> {
     disk: D,
     types: Rc<RefCell<FieldTypes>>,
     damages: Damages,
     journals: RefCell<BTreeMap<ShardGroupId, Rc<Journal<D>>>>,
-    /// At least one.
+    /// Always at least 1.
     journals_open_max: usize,
-    /// One decision at a time.
+    /// Serializes type assignments, removals and the opening of journals.
     deciding: Gate,
 }
 
-/// Damages found in journals of types.
+/// Corruption found in field type journals.
 pub type Damages = Rc<RefCell<Vec<Damage>>>;
 
-/// Damages kept to be told.
+/// Maximum number of corruptions retained for reporting.
 const DAMAGES_MAX: usize = 1024;
 
 fn folder(group: ShardGroupId) -> String {
@@ -45,14 +47,15 @@ fn folder(group: ShardGroupId) -> String {
 }
 
 impl<D: Disk> Registrar<D> {
-    /// `types` is the core's copy, which decisions are added to; `damages` takes what is damaged in the journals. It keeps no
-    /// more than `files_open_max` files open.
+    /// Creates an authority that keeps at most `files_open_max` files open. Assigned types are added to
+    /// `types`, the core's cache. Corruption found in the journals is added to `corruptions`.
     pub fn new(disk: D, types: Rc<RefCell<FieldTypes>>, damages: Damages, files_open_max: usize) -> Self {
         let journals_open_max = files_open_max.clamp(1, JOURNALS_OPEN_MAX);
         Self { disk, types, damages, journals: RefCell::default(), journals_open_max, deciding: Gate::new() }
     }
 
-    /// Decides types and answers those that hold, in the order asked. New ones are durable when it answers.
+    /// Assigns types to new fields and returns the effective definitions in request order. New definitions
+    /// are durable when this returns.
     pub async fn register(
         &self,
         group: ShardGroupId,
@@ -68,13 +71,13 @@ impl<D: Disk> Registrar<D> {
         Ok(answer)
     }
 
-    /// Those of the fields that have a type, with it.
+    /// Returns the requested fields that already have a type, with that type.
     pub async fn known(
         &self,
         group: ShardGroupId,
         mut asked: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
-        // What is read already is told at once, however long the disk takes for a decision.
+        // If the journal is already loaded, skip the lock so that a slow disk write cannot delay the lookup.
         if !self.journals.borrow().contains_key(&group) {
             let _inside = self.deciding.enter().await;
             self.journal(group).await?;
@@ -88,7 +91,7 @@ impl<D: Disk> Registrar<D> {
         Ok(asked)
     }
 
-    /// Forgets a measurement's types, durably.
+    /// Durably removes a measurement's types.
     pub async fn forget(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let _inside = self.deciding.enter().await;
         let journal = self.journal(group).await?;
@@ -102,7 +105,8 @@ impl<D: Disk> Registrar<D> {
         Ok(())
     }
 
-    /// Call it inside `deciding`: of two that open one journal, each would write over the records of the other.
+    /// Returns a group's journal, opening and replaying it if necessary. The caller must hold `lock`, because
+    /// two tasks that opened the same journal would overwrite each other's records.
     async fn journal(&self, group: ShardGroupId) -> Result<Rc<Journal<D>>> {
         if let Some(journal) = self.journals.borrow().get(&group) {
             return Ok(journal.clone());
@@ -138,7 +142,8 @@ impl<D: Disk> Registrar<D> {
     }
 }
 
-/// Reads a group's types into a core's copy without deciding anything: what a replay needs before its first entry.
+/// Loads a group's types into a core's cache without assigning any. WAL replay needs them before it applies
+/// its first entry.
 pub async fn read_types<D: Disk>(
     disk: &D,
     types: &RefCell<FieldTypes>,
@@ -156,8 +161,8 @@ pub async fn read_types<D: Disk>(
     Ok(())
 }
 
-/// Types that are lost may be decided otherwise from now on; the values that have them stay as they are. What is known
-/// already is not told twice.
+/// Records the corruption found by a journal replay, skipping duplicates. Fields whose types were lost may be
+/// assigned different types from now on; stored values are unaffected.
 fn note_damages(damages: &Damages, report: &ReplayReport) {
     let mut known = damages.borrow_mut();
     for damage in &report.damages {
@@ -168,7 +173,7 @@ fn note_damages(damages: &Damages, report: &ReplayReport) {
 }
 
 fn malformed(folder: &str, sequence: u64) -> Error {
-    let what = format!("record {sequence} is no decision about field types");
+    let what = format!("record {sequence} is not a valid field type record");
     Error::Corrupted { file: folder.to_owned(), offset: 0, what }
 }
 
@@ -184,7 +189,7 @@ fn definitions_to_bytes(definitions: &[FieldDefinition]) -> Vec<u8> {
     bytes
 }
 
-/// Takes a record's decision over; `None` when the bytes are not one.
+/// Applies a journal record to `types`. Returns `None` if the record is malformed.
 fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Option<()> {
     match take_byte(&mut record)? {
         0 => {
@@ -224,17 +229,17 @@ mod tests {
             let registrar = open(&disk);
             let float = definition("m", "v", FieldType::Float);
             let other = definition("n", "v", FieldType::Integer);
-            registrar.register(group, &[float.clone(), other.clone()]).await.expect("decides");
+            registrar.register(group, &[float.clone(), other.clone()]).await.expect("types are registered");
 
             let disk = disk.crash();
             let registrar = open(&disk);
             let late = definition("m", "v", FieldType::String);
             assert_eq!(registrar.register(group, &[late]).await, Ok(vec![float.clone()]));
-            registrar.forget(group, b"m").await.expect("forgets");
+            registrar.forget(group, b"m").await.expect("measurement is removed");
 
             let disk = disk.crash();
             let types = RefCell::default();
-            read_types(&disk, &types, &Rc::default(), group).await.expect("reads");
+            read_types(&disk, &types, &Rc::default(), group).await.expect("journal is read");
             assert_eq!(types.borrow().field_type(group, b"m", b"v"), None);
             assert_eq!(types.borrow().field_type(group, b"n", b"v"), Some(FieldType::Integer));
         });
@@ -246,7 +251,7 @@ mod tests {
             let disk = SimDisk::new(seed);
             disk.slow(20);
             let registrar = Registrar::new(disk.clone(), Rc::default(), Rc::default(), 1);
-            // About the same group, or about another one whose journal takes its place.
+            // Look up either the same group, or another group whose journal evicts this one's.
             let (group, asked_about) = (ShardGroupId(1), ShardGroupId(1 + seed % 2));
             let fields = ["a", "b", "c"].map(|field| definition("m", field, FieldType::Float));
             let decisions = async {

@@ -1,53 +1,58 @@
-//! Hash → position: an open-addressing table with linear probing, eight bytes a slot. It can be asked ahead: a group of
-//! look-ups first prefetches its slots, then learns the likely positions, and so waits for memory once per step, not once
-//! per look-up.
+//! An open-addressing hash table from hash to position, with linear probing and eight bytes per slot.
+//!
+//! The table supports prefetching. A group of lookups first prefetches its slots and then reads the candidate
+//! positions, so it waits for memory once per step instead of once per lookup.
 
 use crate::prefetch::prefetch;
 
-/// Slots of the smallest table.
+/// Minimum number of slots.
 const SLOTS_MIN: usize = 16;
-/// A table is doubled when more than this part of it is used.
+/// The table grows when its load factor would exceed this fraction.
 const FULL: (usize, usize) = (4, 5);
-/// A table that holds this part of what is expected grows to room for all of it.
+/// Once the table holds `1 / EXPECTED_DIVISOR` of the expected entries, it grows straight to the expected
+/// size.
 const EXPECTED_PART: usize = 16;
 
-/// What a free slot holds. Not 0: a table of zeros begins as one page of the kernel read everywhere, and each part of it is
-/// then mapped a second time when it is first written to.
+/// Marks a free slot. Zero is avoided because zeroed memory is initially backed by the kernel's shared zero
+/// page, so each page would fault twice: on the first read and again on the first write.
 const FREE: u64 = u64::MAX;
 
-/// What a slot keeps of a hash: enough to tell where its probe begins in a table of any size, so that a table grows without a
-/// look at the hashes themselves. The lowest bits chose the shard, so that they are alike here.
+/// Returns the part of a hash that a slot stores. It determines the probe start in a table of any size, so
+/// the table can grow without the full hashes. The lowest bits are skipped because they select the shard and
+/// are therefore similar for all entries.
 #[inline]
 fn mark(hash: u64) -> u32 {
     (hash >> 20) as u32
 }
 
-/// See the head of this file. The caller compares keys: two series may have one hash.
+/// Maps hashes to positions. The caller must compare keys, because two series can have the same hash.
 #[derive(Debug, Default)]
 pub struct Slots {
-    /// [`FREE`], or the [`mark`] of the hash, then the position. A power of two of them.
+    /// Each slot is [`FREE`], or holds a [`fingerprint`] in its low half and a position in its high half. The
+    /// length is a power of two.
     slots: Vec<u64>,
     used: usize,
     expected: usize,
 }
 
 impl Slots {
-    /// An empty table that will probably hold so many.
+    /// Creates an empty table that is expected to grow to `expected` entries.
     pub fn expecting(expected: usize) -> Self {
         Self { expected, ..Self::default() }
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> u64 {
         (self.slots.capacity() * size_of::<u64>()) as u64
     }
 
-    /// How many more will probably come; 0 while there is nothing to tell it by but the past.
+    /// Returns how many more entries are expected, or 0 until enough have arrived to make the estimate
+    /// credible.
     pub fn to_come(&self) -> usize {
         if self.used < self.expected / EXPECTED_PART { 0 } else { self.expected.saturating_sub(self.used) }
     }
 
-    /// Where a probe begins.
+    /// Returns the slot at which a probe starts.
     #[inline]
     fn start(&self, mark: u32) -> usize {
         mark as usize & self.slots.len().wrapping_sub(1)
@@ -58,7 +63,7 @@ impl Slots {
         prefetch(&self.slots, self.start(mark(hash)));
     }
 
-    /// The first position with this hash that `is_it` accepts.
+    /// Returns the first position with this hash's fingerprint that `is_match` accepts.
     #[inline]
     pub fn find(&self, hash: u64, mut is_it: impl FnMut(u32) -> bool) -> Option<u32> {
         if self.slots.is_empty() {
@@ -81,7 +86,7 @@ impl Slots {
         }
     }
 
-    /// Adds a position that is not in the table. Positions are below `u32::MAX`.
+    /// Inserts a position, which must be less than `u32::MAX` and not already in the table.
     pub fn insert(&mut self, hash: u64, position: u32) {
         if !has_room(self.slots.len(), self.used + 1) {
             let mut count = (2 * self.slots.len()).max(SLOTS_MIN);
@@ -104,7 +109,7 @@ impl Slots {
     }
 }
 
-/// Whether so many slots have room for so many positions.
+/// Returns whether `positions` entries fit in `slots` slots within the maximum load factor.
 fn has_room(slots: usize, positions: usize) -> bool {
     positions * FULL.1 <= slots * FULL.0
 }
@@ -126,7 +131,7 @@ mod tests {
     }
 
     proptest! {
-        /// Hashes that collide in part or whole: each position is found, and only among those of its hash.
+        /// Covers hashes that collide partly or completely.
         #[test]
         fn what_was_inserted_is_found(hashes in prop::collection::vec(
             prop_oneof![any::<u64>(), (0u64..4).prop_map(|n| n << 60), (0u64..4).prop_map(|n| 7 | n << 20)],

@@ -1,7 +1,7 @@
-//! Evaluates a condition on tags over series keys, its regular expressions compiled once.
+//! Evaluates tag conditions against series keys. Regular expressions are compiled once.
 //!
-//! A missing tag is the empty string, as everywhere: `host != 'a'` holds for a series without `host`. The measurement
-//! stands as a tag, too: `_name`.
+//! A missing tag is treated as the empty string, so `host != 'a'` matches a series without `host`. The
+//! measurement name is available as the pseudo-tag `_name`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -12,13 +12,14 @@ use crate::model::varint::{put_varint, take_varint};
 use crate::pace::Pace;
 use crate::scan::request::TagFilter;
 
-/// Most bytes a compiled expression may take.
+/// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
-/// The tag that is the measurement's name.
+/// The pseudo-tag that holds the measurement name.
 pub const MEASUREMENT: &[u8] = b"_name";
 
-/// Whether all series of a measurement pass, or none, when a comparison is one of its name.
+/// Evaluates a comparison on `_name`, which matches either all series of the measurement or none. Returns
+/// `None` for any other filter.
 pub fn about_measurement(filter: &TagFilter, measurement: &[u8]) -> Result<Option<bool>> {
     let (TagFilter::Equal { name, .. }
     | TagFilter::NotEqual { name, .. }
@@ -33,7 +34,7 @@ pub fn about_measurement(filter: &TagFilter, measurement: &[u8]) -> Result<Optio
     Ok(Some(TagMatcher::new(filter)?.matches(&|_| Some(Cow::Borrowed(measurement)))))
 }
 
-/// A [`TagFilter`] ready to be asked about many keys.
+/// A compiled [`TagFilter`], for matching many keys.
 #[derive(Debug, Clone)]
 pub enum TagMatcher {
     Constant(bool),
@@ -42,7 +43,7 @@ pub enum TagMatcher {
         value: Vec<u8>,
         negated: bool,
     },
-    /// Many equalities of one tag, of which one is to hold, or none.
+    /// Tests whether a tag's value is in a set or, if `negated`, not in it.
     OneOf {
         name: Vec<u8>,
         values: HashSet<Vec<u8>>,
@@ -57,16 +58,16 @@ pub enum TagMatcher {
     Or(Vec<TagMatcher>),
 }
 
-/// What it takes to ask a matcher about a key or a value.
+/// The estimated CPU cost of matching one key or value.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Work {
     ns: u64,
-    /// Of a pattern: there are values of which it takes milliseconds.
+    /// True if a regular expression is involved, which can take milliseconds on some values.
     is_guess: bool,
 }
 
 impl Work {
-    /// Counts one question, and `ns` for what else was done.
+    /// Charges one match, plus `ns` for other work, to the yield budget.
     #[inline]
     pub async fn spent(self, pace: &Pace, ns: u64) {
         match self.is_guess {
@@ -77,7 +78,7 @@ impl Work {
 }
 
 impl TagMatcher {
-    /// `Error::Invalid` for a pattern that does not compile.
+    /// Compiles a filter. Returns `Error::Invalid` if a pattern does not compile.
     pub fn new(filter: &TagFilter) -> Result<Self> {
         Ok(match filter {
             TagFilter::Constant(holds) => Self::Constant(*holds),
@@ -94,12 +95,13 @@ impl TagMatcher {
         })
     }
 
-    /// No filter: all series.
+    /// Compiles an optional filter. `None` matches all series.
     pub fn optional(filter: Option<&TagFilter>) -> Result<Self> {
         filter.map_or(Ok(Self::Constant(true)), Self::new)
     }
 
-    /// A long list of values of one tag becomes one look-up: of those it may have, or (`negated`) of those it may not.
+    /// Compiles the operands of an `OR` or, if `negated`, an `AND`. Equality tests on the same tag
+    /// (inequality tests if `negated`) are combined into one set lookup.
     fn list(parts: &[TagFilter], negated: bool) -> Result<Vec<Self>> {
         let mut lists: BTreeMap<&[u8], HashSet<Vec<u8>>> = BTreeMap::new();
         let mut matchers = Vec::new();
@@ -116,7 +118,7 @@ impl TagMatcher {
         Ok(matchers)
     }
 
-    /// What it takes to ask about a key.
+    /// Estimates the cost of matching one key.
     pub fn work(&self) -> Work {
         match self {
             Self::Constant(_) => Work { ns: 1, is_guess: false },
@@ -139,7 +141,7 @@ impl TagMatcher {
         Ok(Self::Matches { name: name.to_vec(), pattern: Box::new(pattern), negated })
     }
 
-    /// Whether a series with this canonical key passes.
+    /// Returns whether the series with this canonical key matches.
     pub fn matches_key(&self, key: &[u8]) -> bool {
         self.matches(&|name| match name {
             MEASUREMENT => Some(series_key::measurement(key)),
@@ -147,7 +149,7 @@ impl TagMatcher {
         })
     }
 
-    /// Whether a series with these tags passes; `tag` gives a tag's unescaped value.
+    /// Returns whether a series matches. `tag` returns the unescaped value of one of its tags.
     pub fn matches<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> bool {
         match self {
             Self::Constant(holds) => *holds,
@@ -165,7 +167,7 @@ impl TagMatcher {
         }
     }
 
-    /// Whether a tag value passes, for conditions on this one tag: `None` when the condition is not about `name` alone.
+    /// Returns whether a value of the tag `name` matches, or `None` if the condition involves other tags.
     pub fn matches_value(&self, name: &[u8], value: &[u8]) -> Option<bool> {
         if !self.is_about(name) {
             return None;
@@ -182,10 +184,11 @@ impl TagMatcher {
     }
 }
 
-/// Deepest nesting of a filter read from bytes.
+/// Maximum nesting depth of a decoded filter.
 const FILTER_DEPTH_MAX: usize = 256;
 
-/// Appends a filter: u8 kind, then varint-length names and values; And and Or count their parts.
+/// Encodes a filter as a u8 kind followed by a varint-length-prefixed name and value. `And` and `Or` store
+/// the number of operands and then the operands.
 pub fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
     let put_pair = |out: &mut Vec<u8>, kind: u8, name: &[u8], value: &[u8]| {
         out.push(kind);
@@ -210,7 +213,7 @@ pub fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
     }
 }
 
-/// Takes a filter off the front; `None` when the bytes are not one.
+/// Decodes a filter from the front of `bytes`. Returns `None` if the bytes are malformed.
 pub fn take_filter(bytes: &mut &[u8]) -> Option<TagFilter> {
     take_filter_below(bytes, FILTER_DEPTH_MAX)
 }

@@ -1,10 +1,12 @@
-//! Bytes of a condition on tags, in the catalogue and between nodes. Tombstones and the WAL number the same kinds otherwise
-//! ([`put_filter`](super::tag_filter::put_filter)); both are on disks and stay.
+//! Binary encoding of tag filters for cluster metadata and RPCs.
+//!
+//! Tombstones and the WAL use different numbers for the same variants (see
+//! [`put_filter`](super::tag_filter::put_filter)). Both encodings are stored on disk, so neither can change.
 
 use crate::model::coded::{Coded, Malformed, take_byte};
 use crate::scan::request::TagFilter;
 
-/// Tag filters deeper than this are malformed; the parser's own limit is below it.
+/// Filters nested deeper than this are rejected as malformed. The parser's own limit is lower.
 const FILTER_DEPTH_MAX: u32 = 256;
 
 impl Coded for TagFilter {
