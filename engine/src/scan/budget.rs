@@ -1,12 +1,12 @@
-//! What a scan may hold in memory.
+//! Memory accounting for scans.
 
 use std::cell::{Cell, RefCell};
 
 use crate::error::{Error, Result};
 use crate::pool::Reservation;
 
-/// Counts the bytes a scan holds against its own limit and, where it has a reservation, against the core's query pool.
-/// One per scan; everything is given back when it ends.
+/// Tracks a scan's memory against its own limit and, if it has a reservation, against the core's query pool.
+/// Dropping the budget releases everything.
 pub struct Budget {
     held: Cell<u64>,
     peak: Cell<u64>,
@@ -19,7 +19,7 @@ impl Budget {
         Self { held: Cell::new(0), peak: Cell::new(0), max, reservation: reservation.map(RefCell::new) }
     }
 
-    /// `Error::Budget` beyond the limit, or when the core's pool has no more.
+    /// Reserves `bytes`. Returns `Error::Budget` if that would exceed the scan's limit or the core's pool.
     pub fn take(&self, bytes: u64) -> Result<()> {
         let wanted = self.held.get() + bytes;
         if wanted > self.max {
@@ -44,7 +44,7 @@ impl Budget {
         }
     }
 
-    /// Changes what one thing holds from `held` to `now` bytes.
+    /// Resizes one reservation from `reserved` to `new_size` bytes, and updates `reserved` on success.
     pub fn change(&self, held: &mut u64, now: u64) -> Result<()> {
         if now > *held {
             self.take(now - *held)?;
@@ -59,7 +59,7 @@ impl Budget {
         self.held.get()
     }
 
-    /// The most that was held at once.
+    /// Returns the peak usage in bytes.
     pub fn peak(&self) -> u64 {
         self.peak.get()
     }

@@ -1,7 +1,8 @@
-//! Questions about what exists, answered from the shards' schemas, tag postings and active series.
+//! Executes schema queries using the shards' file schemas, tag postings and active series.
 //!
-//! Where nothing is deleted and no series are chosen, a file's schema and postings answer; otherwise the series are
-//! walked in key order, and one that is deleted whole is left out. Time is honoured by file and cache, not row by row.
+//! Without deletes or a series filter, a file's schema and postings are sufficient. Otherwise the series are
+//! visited in key order, and fully deleted ones are skipped. The time range selects whole files and caches,
+//! not individual rows.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,14 +22,14 @@ use crate::pace::sorted::{let_go, sorted};
 use crate::pool::Reservation;
 use crate::shard::ShardView;
 
-/// Bytes an item of an answer takes beyond its text.
+/// Memory overhead of one result item, in addition to its strings.
 const ITEM_BYTES: u64 = 64;
 
-/// Nanoseconds, about, that a name takes among others, and a measurement to be opened.
+/// Approximate cost in nanoseconds of adding a name to a set, and of opening a measurement.
 const NAME_NS: u64 = 200;
 const OPENED_NS: u64 = 2_000;
 
-/// Answers one request over these shards. `reservation` is its part of the core's query pool.
+/// Executes a schema query over these shards. `reservation` is the query's share of the core's query pool.
 pub async fn catalog<D: Disk>(
     views: Vec<ShardView<D>>,
     request: &CatalogRequest,
@@ -37,7 +38,7 @@ pub async fn catalog<D: Disk>(
     catalog_over(ShardSources::open_all(views, request.time).await?, request, reservation).await
 }
 
-/// As [`catalog`], over sources that are open already.
+/// Executes a schema query over sources that are already open. See [`query_schema`].
 pub async fn catalog_over<D: Disk>(
     shards: Vec<ShardSources<D>>,
     request: &CatalogRequest,
@@ -48,7 +49,8 @@ pub async fn catalog_over<D: Disk>(
         Some(names) => names.iter().cloned().collect(),
         None => measurements_of(&shards, request.time, &pace).await?,
     };
-    // A condition on the name alone is answered here: no other measurement is opened, and no series need be walked.
+    // Apply a filter on the measurement name alone here. This avoids opening other measurements and visiting
+    // every series.
     let by_name;
     let mut request = request;
     if let Some(filter) = &request.series
@@ -74,7 +76,7 @@ pub async fn catalog_over<D: Disk>(
     })
 }
 
-/// Names of all measurements that the shards' files and caches know.
+/// Returns the names of all measurements in the files and caches that overlap `time`.
 async fn measurements_of<D: Disk>(
     shards: &[ShardSources<D>],
     time: TimeRange,
@@ -105,7 +107,7 @@ struct Asking<'a, D: Disk> {
     shards: Vec<ShardSources<D>>,
     request: &'a CatalogRequest,
     budget: Budget,
-    /// Over all measurements; the sources of each have their own.
+    /// The yield budget across measurements. Each measurement's sources have their own.
     pace: Pace,
 }
 
@@ -119,12 +121,13 @@ impl<D: Disk> Asking<'_, D> {
     }
 
     async fn open(&self, measurement: &[u8]) -> Result<Sources<D>> {
-        // What the measurement before took is not known here.
+        // The time spent on the previous measurement is unknown here, so always check whether to yield.
         self.pace.spent_at_least(OPENED_NS).await;
         Sources::open(self.shards.clone(), measurement, self.request.time).await
     }
 
-    /// Hands the series of a measurement that are not deleted to `each`, in key order, until it answers false.
+    /// Calls `each` for every series of the measurement that is not deleted, in key order, until it returns
+    /// false.
     async fn each_series(
         &self,
         sources: &Sources<D>,
@@ -139,7 +142,7 @@ impl<D: Disk> Asking<'_, D> {
         Ok(())
     }
 
-    /// Whether a measurement has any series.
+    /// Returns whether the measurement has a matching series that is not deleted.
     async fn exists(&self, sources: &Sources<D>) -> Result<bool> {
         let mut exists = false;
         self.each_series(sources, |_| {
@@ -175,7 +178,7 @@ impl<D: Disk> Asking<'_, D> {
                 continue;
             }
             let mut fields: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
-            // Of files in which something is deleted: they may have no values left.
+            // Fields of files with tombstones, which may have no values left.
             let mut masked: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
             let mut tag_keys: BTreeSet<Vec<u8>> = BTreeSet::new();
             for shard in &self.shards {
@@ -233,7 +236,7 @@ impl<D: Disk> Asking<'_, D> {
         Ok(schemas)
     }
 
-    /// Whether only the series themselves can tell.
+    /// Returns whether a filter or tombstones make it necessary to visit every series.
     fn must_walk(&self, sources: &Sources<D>) -> bool {
         self.filter().is_some() || sources.has_masks()
     }
@@ -266,7 +269,7 @@ impl<D: Disk> Asking<'_, D> {
     ) -> Result<Vec<Vec<u8>>> {
         let mut first = FirstSeries::new(order, rows, self.limit(), &self.budget)?;
         for name in names {
-            // Those of later measurements come later.
+            // In this order, the series of all remaining measurements sort later.
             if *order == SeriesOrder::Tags && first.is_full() {
                 break;
             }
@@ -345,7 +348,7 @@ impl<D: Disk> Asking<'_, D> {
     }
 }
 
-/// The first tag values of a measurement, with their keys.
+/// Collects the `count_max` smallest (tag key, value) pairs of a measurement.
 struct FirstValues<'a> {
     pairs: BTreeSet<(Vec<u8>, Vec<u8>)>,
     count_max: usize,

@@ -1,7 +1,7 @@
-//! Bytes of what nodes ask each other about their data, and of the answers: docs/protocol/queries.md.
+//! Binary encoding of the scan and schema query messages between nodes. See docs/protocol/queries.md.
 //!
-//! Columns are written as they stand in memory ([`column_coded`](crate::model::column_coded)); all else as plain values
-//! ([`coded`](crate::model::coded)). A chunk that is read fits together: as many values in each column as rows.
+//! Columns are written in their in-memory layout; everything else uses the standard binary codec. Decoding
+//! validates that every column of a chunk has one value per row.
 
 use super::request::*;
 use crate::model::coded::{Coded, Malformed, take_byte};
@@ -9,7 +9,7 @@ use crate::model::column_coded::{put_numbers, take_numbers};
 use crate::model::{Column, FieldType, Window};
 use crate::{coded_enum, coded_struct};
 
-/// Expressions deeper than this are malformed; the limit of statements is below it.
+/// Expressions nested deeper than this are rejected as malformed. The limit for statements is lower.
 const EXPR_DEPTH_MAX: u32 = 256;
 
 coded_struct!(Window { every, offset });
@@ -75,7 +75,7 @@ impl Coded for ScanColumn {
                 cast: Coded::take(bytes)?,
             },
             1 => Self::Tag { name: Coded::take(bytes)? },
-            _ => return Err(Malformed("column of a scan")),
+            _ => return Err(Malformed("scan column")),
         })
     }
 }
@@ -87,7 +87,7 @@ impl Coded for PartialCall {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let column = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("column of a call"))?;
+        let column = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("aggregate column index"))?;
         Ok(Self { column, kind: Coded::take(bytes)? })
     }
 }
@@ -112,7 +112,7 @@ impl Coded for ScanOutput {
         Ok(match take_byte(bytes)? {
             0 => Self::Rows { limit: Coded::take(bytes)?, ahead: Coded::take(bytes)? },
             1 => Self::Partials { window: Coded::take(bytes)?, calls: Coded::take(bytes)? },
-            _ => return Err(Malformed("output of a scan")),
+            _ => return Err(Malformed("scan output")),
         })
     }
 }
@@ -144,7 +144,7 @@ impl Coded for CatalogKind {
             3 => Self::TagValues { keys: Coded::take(bytes)? },
             4 => Self::Cost,
             5 => Self::FirstSeries { order: Coded::take(bytes)?, rows: Coded::take(bytes)? },
-            _ => return Err(Malformed("kind of a question")),
+            _ => return Err(Malformed("schema query kind")),
         })
     }
 }
@@ -164,7 +164,7 @@ impl Coded for SeriesOrder {
         Ok(match take_byte(bytes)? {
             0 => Self::Tags,
             1 => Self::TagSets(Coded::take(bytes)?),
-            _ => return Err(Malformed("order of series")),
+            _ => return Err(Malformed("series order")),
         })
     }
 }
@@ -202,7 +202,7 @@ impl Coded for CatalogReply {
             2 => Self::Series(Coded::take(bytes)?),
             3 => Self::TagValues(Coded::take(bytes)?),
             4 => Self::Cost(Coded::take(bytes)?),
-            _ => return Err(Malformed("answer of a catalogue")),
+            _ => return Err(Malformed("schema query reply")),
         })
     }
 }
@@ -274,8 +274,10 @@ fn take_expr(bytes: &mut &[u8], depth: u32) -> Result<Expr, Malformed> {
     })
 }
 
-/// Rows: 0, group, count, times, columns, keys of series, and per row which of them, unless there is one alone.
-/// Partials: 1, group, count, windows, columns.
+/// Encoding:
+/// - `Rows`: 0, group, row count, times, columns, series keys, and each row's index into the keys (omitted if
+///   there is exactly one key).
+/// - `Partials`: 1, group, window count, window starts, columns.
 impl Coded for ScanChunk {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
@@ -312,20 +314,20 @@ impl Coded for ScanChunk {
                 let is_whole = columns.iter().all(|column| column.len() == rows)
                     && series.iter().all(|at| (*at as usize) < series_keys.len());
                 let chunk = Self::Rows { group, times, columns, series, series_keys };
-                if is_whole { Ok(chunk) } else { Err(Malformed("rows of a chunk")) }
+                if is_whole { Ok(chunk) } else { Err(Malformed("row chunk")) }
             }
             1 => {
                 let partials = Vec::<PartialColumn>::take(bytes)?;
                 let is_whole = partials.iter().all(|partial| partial.values.len() == rows);
                 let chunk = Self::Partials { group, windows: times, partials };
-                if is_whole { Ok(chunk) } else { Err(Malformed("windows of a chunk")) }
+                if is_whole { Ok(chunk) } else { Err(Malformed("partial aggregate chunk")) }
             }
             _ => Err(Malformed("chunk")),
         }
     }
 }
 
-/// Values, whether they have times, these, and whether some are tied.
+/// Encoding: values, number of timestamps (0 if there are none), timestamps, `tied` flag.
 impl Coded for PartialColumn {
     fn put(&self, out: &mut Vec<u8>) {
         self.values.put(out);
@@ -336,7 +338,7 @@ impl Coded for PartialColumn {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let (values, times) = (Column::take(bytes)?, take_times(bytes)?);
         if !times.is_empty() && times.len() != values.len() {
-            return Err(Malformed("times of partials"));
+            return Err(Malformed("partial aggregate timestamps"));
         }
         Ok(Self { values, times, tied: Coded::take(bytes)? })
     }
@@ -353,7 +355,8 @@ fn take_times(bytes: &mut &[u8]) -> Result<Vec<i64>, Malformed> {
 }
 
 impl ScanChunk {
-    /// Whether it may be an answer to the request: who merges chunks relies on their columns being alike.
+    /// Returns whether this chunk has the shape that `request` specifies. Merging relies on all chunks having
+    /// the same column types.
     pub fn answers(&self, request: &ScanRequest) -> bool {
         let group = match self {
             Self::Rows { group, .. } | Self::Partials { group, .. } => group,

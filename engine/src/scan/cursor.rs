@@ -1,16 +1,18 @@
-//! One series, any set of its columns, in time order: the blocks of several files overlaid by later files and by the
-//! cache, what is deleted taken out.
+//! Reads selected columns of one series in time order. Newer files and the cache override older files, and
+//! deleted rows are removed.
 //!
-//! Each occurrence of the series in a source (a file, or a shard's cache) is a lane: blocks in time order that do not
-//! overlap each other. [`Cursor::next`] looks at the lane whose next row comes first:
-//! 1. when its block ends before every other lane begins and no tombstone touches it, it is handed over UNREAD: the
-//!    taker may answer from its statistics, read only some columns, or skip it;
-//! 2. else the lanes it overlaps are read and merged up to the time at which the first of them ends.
+//! Each occurrence of the series in a source (a file or a shard's cache) is a cursor input: a sequence of
+//! non-overlapping blocks in time order. [`Cursor::next`] picks the input with the earliest next row:
+//! 1. If its block ends before every other input begins and no tombstone overlaps it, the block is returned
+//!    unread. The caller can use its statistics, read only some columns, or skip it.
+//! 2. Otherwise the overlapping inputs are read and merged, up to the time at which the first of their blocks
+//!    ends.
 //!
-//! A lane's blocks are listed from the file's index only when the cursor comes near the file's time range. The order of
-//! lanes is the order of age: of equal times the later lane's field wins, or the greater version where rows have any.
+//! An input's blocks are listed from the file's index only when the cursor reaches the file's time range.
+//! Inputs are ordered from oldest to newest. For equal timestamps the newer input's field wins or, if rows
+//! have versions, the higher version.
 //!
-//! Descending cursors give the last piece first; rows within a piece ascend always.
+//! A descending cursor returns items in reverse order, but the rows within an item are always ascending.
 
 use std::collections::VecDeque;
 
@@ -21,55 +23,57 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Rows, TimeRange, in_parts};
 
-/// A piece of a series.
+/// The next part of a series, returned by [`Cursor::next`].
 pub enum Piece {
-    /// A block that no other source and no tombstone overlaps; read it with [`Cursor::read`].
+    /// A block that no other source or tombstone overlaps. Read it with [`Cursor::read`].
     Unread(Unread),
-    /// Rows within the time range, none of them deleted; never empty.
+    /// Rows within the time range that are not deleted. Never empty.
     Rows(Rows),
 }
 
-/// See [`Piece::Unread`].
+/// A block that has not been read yet. See [`CursorItem::Unread`].
 pub struct Unread {
     pub occurrence: Occurrence,
     pub block: Block,
-    /// All its rows lie within the cursor's time range.
+    /// True if all of the block's rows are within the cursor's time range.
     pub is_whole: bool,
 }
 
-/// See the module's head. One per series of a scan; holds at most one read block per lane.
+/// Iterates over one series of a scan. Holds at most one decoded block per input.
 pub struct Cursor {
     lanes: Vec<Lane>,
     time: TimeRange,
     descending: bool,
-    /// Rows that are wanted, as far as that is known.
+    /// A hint for how many rows the caller will need.
     rows_wanted: usize,
-    /// Rows of several lanes, lane after lane, to be merged and given before all others; those that come first last.
+    /// A stack of batches to merge and return before anything else, with the next batch on top. Each batch
+    /// holds the rows of several inputs, in input order.
     overlapping: Vec<Vec<Rows>>,
 }
 
 struct Lane {
     found: Found,
-    /// No row lies outside; narrower once the blocks are listed.
+    /// Contains all remaining rows. Narrows as blocks are listed.
     span: TimeRange,
     blocks: Option<VecDeque<Block>>,
-    /// Where blocks lie that were left out when these were listed; they are listed when these are done with.
+    /// The time range of the blocks that the last listing omitted. They are listed once `blocks` is
+    /// exhausted.
     older: Option<TimeRange>,
     is_listed_before: bool,
-    /// What is left of the block read last.
+    /// The unconsumed rows of the most recently read block.
     head: Option<Rows>,
-    /// Deleted in this lane's source.
+    /// The deletes that apply to this input's source.
     removed: Vec<Mask>,
 }
 
-/// The order of a cursor: times as they are, or turned round.
+/// Maps a timestamp to a sort key that ascends in the scan direction. The mapping is its own inverse.
 #[inline]
 fn directed(time: i64, descending: bool) -> i64 {
     if descending { !time } else { time }
 }
 
 impl Lane {
-    /// Directed times of the first and last row that may come next; `None` at the end.
+    /// Returns the directed time bounds of the next block, or `None` if the input is exhausted.
     fn extent(&self, time: TimeRange, descending: bool) -> Option<(i64, i64)> {
         let (first, last) = if let Some(rows) = &self.head {
             (*rows.times.first()?, *rows.times.last()?)
@@ -84,7 +88,8 @@ impl Lane {
 }
 
 impl Cursor {
-    /// Occurrences outside `time` are left out. `rows_wanted`: that many rows may be all that is read.
+    /// Creates a cursor, skipping occurrences outside `time`. `rows_hint` is the number of rows after which
+    /// the caller may stop.
     pub fn new<D: Disk>(
         sources: &Sources<D>,
         occurrences: impl IntoIterator<Item = Found>,
@@ -109,7 +114,8 @@ impl Cursor {
         Self { lanes, time, descending, rows_wanted, overlapping: Vec::new() }
     }
 
-    /// The time before which (after which, when descending) no further row lies; `None` at the end.
+    /// Returns a lower bound (an upper bound if descending) on the timestamps of the remaining rows, or
+    /// `None` at the end.
     pub async fn bound<D: Disk>(
         &mut self,
         sources: &Sources<D>,
@@ -132,7 +138,7 @@ impl Cursor {
         }
     }
 
-    /// The next piece; `None` at the end.
+    /// Returns the next item, or `None` at the end.
     pub async fn next<D: Disk>(
         &mut self,
         sources: &Sources<D>,
@@ -175,14 +181,15 @@ impl Cursor {
                 is_all_read &= self.lanes[*at].head.is_some();
                 self.read_head(*at, sources, wanted).await?;
             }
-            // Reading may have shown that tombstones or the time range leave less: look again before merging.
+            // Reading can shrink a block because of tombstones or the time range, so recheck the overlap
+            // before merging.
             if is_all_read {
                 self.overlapping = self.take_up_to_horizon(&merging);
             }
         }
     }
 
-    /// Reads an unread block, as far as it lies within the time range.
+    /// Reads the rows of an unread block that are within the time range.
     pub async fn read<D: Disk>(
         &self,
         sources: &Sources<D>,
@@ -196,8 +203,8 @@ impl Cursor {
         Ok(rows)
     }
 
-    /// Puts a block back that [`next`](Self::next) gave, its rows up to `resume` (in the cursor's direction) done with:
-    /// what comes next is the rest of it.
+    /// Returns a partly consumed block from [`next`](Self::next) to the cursor. Iteration continues with the
+    /// rows after `resume` in the cursor's direction.
     pub fn put_back(&mut self, unread: Unread, resume: i64) {
         self.go_past(resume);
         let lane = self.lanes.iter_mut().find(|lane| lane.found.occurrence == unread.occurrence);
@@ -206,11 +213,11 @@ impl Cursor {
         }
     }
 
-    /// The lane whose next row may come first, with its directed extent.
+    /// Returns the input whose next row may come first, and its directed extent.
     fn nearest(&mut self) -> Option<(usize, i64, i64)> {
         let (time, descending) = (self.time, self.descending);
         for lane in &mut self.lanes {
-            // What `put_back` narrowed away ends the lane's front.
+            // Drop leading blocks that are out of range because `put_back` narrowed the range.
             while lane.head.is_none()
                 && let Some(blocks) = &mut lane.blocks
                 && blocks
@@ -241,7 +248,8 @@ impl Cursor {
         wanted: &[Vec<u8>],
     ) -> Result<()> {
         let Lane { found, span, is_listed_before, .. } = &self.lanes[lane];
-        // When the first were not enough, all others may be wanted.
+        // Use the hint only for the first listing. If that was not enough, all remaining blocks may be
+        // needed.
         let first = First { rows: self.rows_wanted, descending: self.descending };
         let first = (!is_listed_before).then_some(first);
         let time = TimeRange::new(self.time.start.max(span.start), self.time.end.min(span.end));
@@ -294,8 +302,8 @@ impl Cursor {
         Ok(self.lanes[at].head.take().map(Piece::Rows))
     }
 
-    /// The first row of a lane's block by itself, where it is known without reading the block and the first row of every
-    /// lane beside comes later.
+    /// Returns only the first row of an input's next block, if that row is known without reading the block
+    /// and all `others` start later.
     fn take_first_row<D: Disk>(
         &mut self,
         at: usize,
@@ -319,7 +327,7 @@ impl Cursor {
         Some(row)
     }
 
-    /// Rows up to this time, in the direction, are done with.
+    /// Narrows the time range to the rows after `time` in the cursor's direction.
     fn go_past(&mut self, time: i64) {
         if self.descending {
             self.time.end = time;
@@ -328,7 +336,8 @@ impl Cursor {
         }
     }
 
-    /// Reads the lane's next block into its head, unless there is one; the head stays empty when no row is left of it.
+    /// Reads the input's next block into `head`, unless `head` is already set. `head` stays `None` if all of
+    /// the block's rows are deleted or out of range.
     async fn read_head<D: Disk>(
         &mut self,
         at: usize,
@@ -348,15 +357,15 @@ impl Cursor {
         Ok(())
     }
 
-    /// Takes the rows of the heads of these lanes up to where the first of them ends, in parts that are small enough to be
-    /// merged. All overlap the nearest.
+    /// Takes rows from the heads of these inputs, up to the time at which the first head ends, and splits
+    /// them into batches that are small enough to merge. All inputs must overlap the nearest one.
     fn take_up_to_horizon(&mut self, lanes: &[usize]) -> Vec<Vec<Rows>> {
         let descending = self.descending;
         let horizon = lanes
             .iter()
             .filter_map(|at| self.lanes[*at].extent(self.time, descending).map(|(_, far)| far))
             .min()
-            .expect("BUG: lanes to merge have rows");
+            .expect("BUG: inputs to merge must have rows");
         let mut taken = Vec::with_capacity(lanes.len());
         for at in lanes {
             let lane = &mut self.lanes[*at];
@@ -376,7 +385,7 @@ impl Cursor {
     }
 }
 
-/// Rows up to and with `horizon` in the direction, and the rest.
+/// Splits rows into those up to and including `horizon` in the scan direction, and the rest.
 fn split(rows: Rows, horizon: i64, descending: bool) -> (Rows, Rows) {
     let (low, high) = if descending {
         let at = rows.times.partition_point(|time| *time < horizon);

@@ -1,16 +1,19 @@
-//! Row expressions evaluated over columns, a chunk of rows at a time.
+//! Vectorized evaluation of row expressions, one chunk of rows at a time.
 //!
-//! Three steps: [`Program::compile`] once per query (regular expressions compiled, fields numbered);
-//! [`Program::for_series`] once per series (tags become constants, what is constant is folded: often all of it); then
-//! [`SeriesProgram::select`] or [`SeriesProgram::evaluate`] per chunk.
+//! Evaluation has three steps:
+//! 1. [`Program::compile`] runs once per query. It compiles regular expressions and numbers the fields.
+//! 2. [`Program::for_series`] runs once per series. It substitutes tag values and folds constants, which
+//!    often reduces the whole expression to a constant.
+//! 3. [`SeriesProgram::select`] or [`SeriesProgram::evaluate`] runs once per chunk.
 //!
-//! The rules are InfluxDB 1.8's:
-//! * numbers: with a float in it the operation is in floats; integer with unsigned compares by value and calculates in
-//!   unsigned; everything wraps; division and integer modulo by zero give zero, float modulo by zero a NaN;
-//! * integer by integer is integer division in conditions; the select list asks for [`Division::Float`];
-//! * comparing unlike types, or an absent value, is false, `!=` too;
-//! * `AND` and `OR` take what is no boolean, or absent, for false; other arithmetic on absent values is absent;
-//! * bit operations are for integers and booleans.
+//! The semantics match InfluxDB 1.8:
+//! * If either operand is a float, the operation uses floats. Mixed signed and unsigned integers compare by
+//!   value and use unsigned arithmetic. Integer overflow wraps.
+//! * Division by zero and integer modulo by zero return zero. Float modulo by zero returns NaN.
+//! * Dividing two integers is integer division in conditions. The select list uses [`Division::Float`].
+//! * A comparison of incompatible types or with an absent value is false, even for `!=`.
+//! * `AND` and `OR` treat absent and non-boolean values as false. Arithmetic on an absent value is absent.
+//! * Bitwise operators apply to integers and booleans.
 
 use std::borrow::Cow;
 
@@ -23,19 +26,19 @@ mod operate;
 
 use operate::Operand;
 
-/// Most bytes a compiled regular expression may take.
+/// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
-/// What integer divided by integer gives.
+/// The result type of dividing two integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Division {
-    /// An integer, cut towards zero: conditions.
+    /// An integer, truncated toward zero. Used in conditions.
     Integer,
-    /// A float: the select list.
+    /// A float. Used in the select list.
     Float,
 }
 
-/// An expression ready to be specialised per series. One per query and core.
+/// A compiled expression that can be specialized for each series. One per query and core.
 #[derive(Debug, Clone)]
 pub struct Program {
     fields: Vec<Vec<u8>>,
@@ -43,21 +46,21 @@ pub struct Program {
     division: Division,
 }
 
-/// A [`Program`] for one series: no tags left.
+/// A [`Program`] specialized for one series, with all tags replaced by their values.
 #[derive(Debug, Clone)]
 pub struct SeriesProgram {
     root: Node,
     division: Division,
 }
 
-/// What a condition means for one series.
+/// The result of evaluating a condition with only the tags of a series.
 #[derive(Debug, Clone)]
 pub enum Verdict {
     /// Every row passes.
     All,
     /// No row can pass.
     None,
-    /// The rows decide.
+    /// The condition must be evaluated for each row.
     Rows(SeriesProgram),
 }
 
@@ -66,7 +69,7 @@ enum Node {
     Field(usize),
     Tag(Vec<u8>),
     Time,
-    /// `None`: absent.
+    /// `None` is an absent value.
     Constant(Option<Value>),
     Binary {
         op: BinaryOp,
@@ -85,31 +88,36 @@ enum Node {
 }
 
 impl Program {
-    /// Numbers the fields and compiles the patterns. Errors: `Error::Invalid` for a bad pattern, an unknown function or a
-    /// wrong number of arguments; the asker has checked these in the words of its clients.
+    /// Numbers the fields and compiles the patterns.
+    ///
+    /// Returns `Error::Invalid` for a bad pattern, an unknown function or a wrong number of arguments. The
+    /// query layer checks for these first and produces the messages that clients see.
     pub fn compile(expr: &Expr, division: Division) -> Result<Self> {
         let mut fields = Vec::new();
         let root = Node::compile(expr, &mut fields)?;
         Ok(Self { fields, root, division })
     }
 
-    /// Names of the fields read, each once: the columns to hand to [`SeriesProgram::select`], in this order.
+    /// Returns the distinct fields that the expression reads. Pass their columns to [`SeriesProgram::select`]
+    /// in this order.
     pub fn fields(&self) -> &[Vec<u8>] {
         &self.fields
     }
 
-    /// The program with the series' tags put in; `tag` gives an unescaped value, `None` when the series lacks the tag.
+    /// Specializes the program for a series. `tag` returns a tag's unescaped value, or `None` if the series
+    /// does not have the tag.
     pub fn for_series<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> SeriesProgram {
         SeriesProgram { root: self.root.specialised(tag, self.division), division: self.division }
     }
 
-    /// The type of the expression, given its fields' types (by position in [`Program::fields`]); `None` when it is
+    /// Returns the expression's type, given the types of [`Program::fields`]. Returns `None` if the result is
     /// absent in every row.
     pub fn type_of(&self, types: &[Option<FieldType>]) -> Option<FieldType> {
         type_of(&self.root, types, self.division)
     }
 
-    /// As a condition: whether the rows of the series need be looked at.
+    /// Evaluates the program as a condition on a series' tags, to determine whether its rows must be
+    /// examined.
     pub fn verdict<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> Verdict {
         let program = self.for_series(tag);
         match &program.root {
@@ -121,7 +129,8 @@ impl Program {
 }
 
 impl SeriesProgram {
-    /// Which rows pass. `columns` stand for [`Program::fields`]; `None` is a field that is absent throughout.
+    /// Returns a bitmap of the rows that pass. `columns` corresponds to [`Program::fields`], with `None` for
+    /// a field that is absent in every row.
     pub fn select(&self, times: &[i64], columns: &[Option<&Column>]) -> Bitmap {
         let rows = times.len();
         match self.root.evaluate(times, columns, self.division).truth() {
@@ -138,32 +147,33 @@ impl SeriesProgram {
         }
     }
 
-    /// The expression's value per row. An expression that is absent throughout gives absent floats.
+    /// Returns the expression's value for each row. If it is always absent, the result is a float column with
+    /// no values.
     pub fn evaluate(&self, times: &[i64], columns: &[Option<&Column>]) -> Column {
         self.root.evaluate(times, columns, self.division).into_column(times.len())
     }
 
-    /// Whether a block may hold a row that passes, from the least and greatest values of its columns (`None`: not
-    /// known, or no number). Only what is certain rules a block out.
+    /// Returns false only if no row of a block can pass. `bounds` returns the minimum and maximum of a
+    /// column, or `None` if they are unknown or not numeric.
     pub fn may_pass(&self, bounds: &impl Fn(usize) -> Option<(f64, f64)>) -> bool {
         self.root.may_pass(bounds)
     }
 }
 
-/// Keeps the selected rows of a column.
+/// Returns the selected rows of a column.
 pub fn keep_selected(column: &Column, selected: &Bitmap) -> Column {
     let rows: Vec<usize> = selected_rows(selected);
     take_rows(column, &rows)
 }
 
-/// Positions of the set bits, ascending.
+/// Returns the indexes of the set bits in ascending order.
 pub fn selected_rows(selected: &Bitmap) -> Vec<usize> {
     let mut rows = Vec::with_capacity(selected.count());
     crate::model::kernel::for_each_present(Some(selected), 0..selected.len, |row| rows.push(row));
     rows
 }
 
-/// The given rows of a column, in that order.
+/// Returns the given rows of a column, in the given order.
 pub fn take_rows(column: &Column, rows: &[usize]) -> Column {
     fn pick<T: Copy>(values: &[T], rows: &[usize]) -> Vec<T> {
         rows.iter().map(|row| values[*row]).collect()
@@ -214,7 +224,7 @@ impl Node {
                 let function = math::Function::by_name(name)
                     .filter(|function| function.arguments() == arguments.len())
                     .ok_or_else(|| {
-                        Error::Invalid(format!("no function {name} of {} arguments", arguments.len()))
+                        Error::Invalid(format!("no function {name} that takes {} arguments", arguments.len()))
                     })?;
                 let arguments = arguments
                     .iter()
@@ -225,7 +235,7 @@ impl Node {
         })
     }
 
-    /// Tags put in, and every part without fields and time calculated.
+    /// Substitutes tag values, and folds every subexpression that does not depend on fields or time.
     fn specialised<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>, division: Division) -> Self {
         let special = match self {
             Self::Tag(name) => {
@@ -266,7 +276,7 @@ impl Node {
         matches!(self, Self::Constant(_))
     }
 
-    /// Whether the node's value is never anything but true or false.
+    /// Returns whether the node always evaluates to true or false.
     fn is_truth(&self) -> bool {
         match self {
             Self::Binary { op, .. } => is_logical(*op) || is_comparison(*op),
@@ -285,7 +295,7 @@ impl Node {
             Self::Field(at) => {
                 columns.get(*at).copied().flatten().map_or(Operand::Absent, Operand::of_column)
             }
-            // Only a program that skipped `for_series` still has tags; its series has none.
+            // Tags remain only if `for_series` was skipped. Treat them as missing.
             Self::Tag(_) => Operand::Constant(Cow::Owned(Value::String(Vec::new()))),
             Self::Time => Operand::of_times(times),
             Self::Constant(Some(value)) => Operand::Constant(Cow::Borrowed(value)),
@@ -321,7 +331,7 @@ impl Node {
         let Some((least, greatest)) = bounds(field) else { return true };
         let literal = match literal {
             Value::Float(value) => *value,
-            // Beyond 2^53 a float is not exact, and nothing is certain.
+            // Integers beyond 2^53 may not convert to floats exactly, so they cannot rule out a block.
             Value::Integer(value) if value.unsigned_abs() < 1 << 53 => *value as f64,
             Value::Unsigned(value) if *value < 1 << 53 => *value as f64,
             _ => return true,
@@ -337,7 +347,7 @@ impl Node {
     }
 }
 
-/// `AND` and `OR` with a constant side.
+/// Simplifies an `AND` or `OR` that has a constant operand.
 fn simplified(op: BinaryOp, left: &Node, right: &Node) -> Option<Node> {
     if !is_logical(op) {
         return None;

@@ -1,4 +1,4 @@
-//! The first series of an order, chosen among any number of them in the memory of those alone.
+//! Selects the first N series in a given order, using memory only for those N.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +8,18 @@ use super::request::{Expr, SeriesOrder};
 use crate::error::Result;
 use crate::model::{TagNames, series_key};
 
-/// Bytes a series takes beyond its key and its place, and each part of that place.
+/// Memory overhead per retained series, and per component of its sort key.
 const HELD_BYTES: u64 = 96;
 const PART_BYTES: u64 = 24;
 
-/// A place in an order. Series that share one are alike, and the first by key stands for them.
+/// The sort key of a series. Series with equal sort keys count as one, represented by the smallest series
+/// key.
 type Place = Vec<Vec<u8>>;
 
 pub struct FirstSeries<'a> {
     order: &'a SeriesOrder,
     names: TagNames,
-    /// Series no row of which can pass do not count.
+    /// The row filter. A series is skipped if none of its rows can pass.
     rows: Option<Program>,
     count_max: usize,
     found: BTreeMap<Place, Vec<u8>>,
@@ -40,12 +41,12 @@ impl<'a> FirstSeries<'a> {
         Ok(Self { order, names, rows, count_max, found: BTreeMap::new(), budget })
     }
 
-    /// Whether there are as many as are wanted.
+    /// Returns whether `count_max` series have been collected.
     pub fn is_full(&self) -> bool {
         self.found.len() >= self.count_max
     }
 
-    /// Offers the next series by key.
+    /// Considers a series. Series must be offered in key order.
     pub fn offer(&mut self, key: Vec<u8>) -> Result<()> {
         if let Some(rows) = &self.rows
             && matches!(rows.verdict(&|name| series_key::tag_value(&key, name)), Verdict::None)
@@ -78,7 +79,7 @@ impl<'a> FirstSeries<'a> {
         }
     }
 
-    /// Their keys, in order of these.
+    /// Returns the keys of the selected series, sorted by series key.
     pub fn into_keys(self) -> Vec<Vec<u8>> {
         let mut keys: Vec<Vec<u8>> = self.found.into_values().collect();
         keys.sort_unstable();
@@ -91,7 +92,7 @@ fn bytes(place: &Place, key: &[u8]) -> u64 {
     HELD_BYTES + PART_BYTES * place.len() as u64 + (texts + key.len()) as u64
 }
 
-/// By what tag sets are ordered: the names of the tags there are, then their values, joined.
+/// Returns the sort key of a tag set: the names of its non-empty tags and then their values, joined with `|`.
 pub fn tag_set_place<N: AsRef<[u8]>>(names: &[N], values: &[Vec<u8>]) -> Vec<u8> {
     let there = || names.iter().zip(values).filter(|(_, value)| !value.is_empty());
     let names: Vec<&[u8]> = there().map(|(name, _)| name.as_ref()).collect();
@@ -111,9 +112,9 @@ mod tests {
         let mut keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
         keys.sort();
         for key in keys {
-            first.offer(key).expect("what is held at once fits");
+            first.offer(key).expect("retained series fit in the budget");
         }
-        first.into_keys().into_iter().map(|key| String::from_utf8(key).expect("text")).collect()
+        first.into_keys().into_iter().map(|key| String::from_utf8(key).expect("valid UTF-8")).collect()
     }
 
     #[test]
@@ -121,7 +122,7 @@ mod tests {
         let hosts: Vec<String> = (0..10_000).map(|at| format!("m,h={at:05}")).collect();
         let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
         assert_eq!(first(&SeriesOrder::Tags, None, 2, &hosts), ["m,h=00000", "m,h=00001"]);
-        // The keys are the other way round.
+        // The raw keys sort in the opposite order.
         let keys = ["m,h=a!", "m,h=a,r=1"];
         assert_eq!(first(&SeriesOrder::Tags, None, 1, &keys), ["m,h=a,r=1"]);
     }

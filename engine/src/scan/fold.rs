@@ -1,12 +1,11 @@
-//! Folding the series of one tag set into partials per window.
+//! Computes partial aggregates per window for the series of one tag set.
 //!
-//! Per series the pieces of its cursor in time order. A block that nobody overlaps and that lies inside one window is
-//! answered from its statistics as far as they go; what is left of it decodes only the columns that are still needed.
-//! Two ways of reading less:
-//! * the block with a window's least or greatest value is not read until it is known that no later block of the series
-//!   has a better one;
-//! * `first` and `last` without windows walk from that end and stop as soon as every call has its value, or cannot get a
-//!   better one than the tag set's other series gave.
+//! Each series is read from its cursor in time order. A block that overlaps no other block and fits in one
+//! window is aggregated from its statistics where possible, and only the columns that are still needed are
+//! decoded. Two more optimizations avoid reads:
+//! * The block with a window's minimum or maximum is read only once no later block of the series can beat it.
+//! * Without windows, `first` and `last` scan from the corresponding end. They stop as soon as every call has
+//!   a value or cannot beat the value from another series of the tag set.
 
 use std::collections::HashSet;
 
@@ -22,7 +21,7 @@ use crate::error::Result;
 use crate::limits::rows_max;
 use crate::model::{Rows, TimeRange, Value, Window, kernel};
 
-/// What all series of a scan are folded by.
+/// Computes partial aggregates. Holds the parameters shared by all series of a scan.
 pub struct Fold<'a, D: Disk> {
     pub sources: &'a Sources<D>,
     pub projection: &'a Projection,
@@ -32,36 +31,36 @@ pub struct Fold<'a, D: Disk> {
     pub budget: &'a Budget,
 }
 
-/// The table of one tag set and what it holds of the budget.
+/// The partial aggregates of one tag set, and the bytes reserved for them.
 pub struct FoldState {
     pub table: PartialTable,
     held: u64,
 }
 
-/// A block that may have a window's extreme value, not yet read.
+/// An unread block that may contain a window's minimum or maximum.
 struct Candidate {
     slot: usize,
     value: Value,
     unread: std::rc::Rc<Unread>,
 }
 
-/// How a call fares with a block's statistics.
+/// The outcome of evaluating a call from a block's statistics.
 enum Answer {
-    /// The statistics said it all.
+    /// The block contributes nothing to the call.
     Done,
-    /// As [`Answer::Done`], and the call now has a value of this series.
+    /// The statistics were sufficient, and the call now has a value from this series.
     Found,
-    /// The block may have an extreme value.
+    /// The block may contain the minimum or maximum.
     Extreme(Value),
     /// The column must be read.
     Read,
 }
 
-/// Nanoseconds, about, that folding a value takes: what is told to the pace.
+/// Approximate cost in nanoseconds of aggregating one value, charged to the yield budget.
 const FOLD_UNITS: u64 = 2;
-/// Units of a call, however few rows it is given.
+/// Fixed cost in nanoseconds of a call, regardless of the row count.
 const FOLD_CALL_UNITS: u64 = 100;
-/// Units of a call that is answered from what is known of a block.
+/// Cost in nanoseconds of evaluating a call from block statistics.
 const ANSWER_UNITS: u64 = 60;
 
 impl<D: Disk> Fold<'_, D> {
@@ -70,7 +69,7 @@ impl<D: Disk> Fold<'_, D> {
         FoldState { table, held: 0 }
     }
 
-    /// Folds one series in.
+    /// Adds one series to the aggregates.
     pub async fn series(&self, state: &mut FoldState, found: &FoundSeries) -> Result<()> {
         let Some(series) = self.projection.for_series(&found.key) else { return Ok(()) };
         let is_end = |kind: PartialKind| matches!(kind, PartialKind::First | PartialKind::Last);
@@ -87,7 +86,7 @@ impl<D: Disk> Fold<'_, D> {
         self.budget.change(&mut state.held, bytes)
     }
 
-    /// Gives the budget back what the tag set held.
+    /// Returns the tag set's window starts and partial aggregates, and releases its memory reservation.
     pub fn finish(
         &self,
         state: FoldState,
@@ -97,7 +96,7 @@ impl<D: Disk> Fold<'_, D> {
         state.table.finish(descending)
     }
 
-    /// All pieces of a series, ascending.
+    /// Aggregates a whole series in ascending time order.
     async fn whole(
         &self,
         state: &mut FoldState,
@@ -128,7 +127,8 @@ impl<D: Disk> Fold<'_, D> {
         Ok(())
     }
 
-    /// The calls of one kind, first or last, without windows: from that end, until all are found.
+    /// Evaluates the `first` or `last` calls of a query without windows. Scans from the corresponding end of
+    /// the series until every call is resolved.
     async fn end(
         &self,
         state: &mut FoldState,
@@ -172,9 +172,9 @@ impl<D: Disk> Fold<'_, D> {
         Ok(())
     }
 
-    /// Folds read rows; says which calls they had a value for.
+    /// Aggregates decoded rows. Returns, for each call, whether the rows had a value.
     async fn rows(&self, state: &mut FoldState, series: &SeriesProjection, rows: Rows) -> Vec<bool> {
-        // Every column asked for takes room in every row.
+        // Every output column uses memory in every row, so process wide rows in smaller batches.
         let rows_max = rows_max(self.projection.outputs.len());
         if rows.len() <= rows_max {
             return self.some_rows(state, series, rows).await;
@@ -204,7 +204,8 @@ impl<D: Disk> Fold<'_, D> {
             .collect()
     }
 
-    /// Folds a block for the given calls. `is_found` is told of calls that got a value; it may be empty.
+    /// Aggregates an unread block for the given calls. Sets `is_found`, which may be empty, for calls that
+    /// got a value.
     async fn unread(
         &self,
         state: &mut FoldState,
@@ -248,7 +249,7 @@ impl<D: Disk> Fold<'_, D> {
             }
         }
         if !read.is_empty() {
-            // The columns are read anyway: an extreme value of the same column comes along.
+            // These columns must be read anyway, so compute their minimums and maximums now too.
             let columns: HashSet<_> = read.iter().map(|call| self.calls[*call].column).collect();
             extremes.retain(|(call, _)| {
                 let is_along = columns.contains(&self.calls[*call].column);
@@ -298,7 +299,8 @@ impl<D: Disk> Fold<'_, D> {
         Ok(())
     }
 
-    /// Reads the columns of some calls of a block that lies in one window, and folds them; says which had a value.
+    /// Reads and aggregates the columns for `calls` from a block that fits in one window. Returns which calls
+    /// had a value.
     async fn read_calls(
         &self,
         state: &mut FoldState,
@@ -328,7 +330,8 @@ impl<D: Disk> Fold<'_, D> {
         Ok(there)
     }
 
-    /// Folds rows of one window in which every field has a single column. Returns which calls had a value.
+    /// Aggregates rows of one window in which every field has a single column. Returns which calls had a
+    /// value.
     async fn fold_calls(
         &self,
         state: &mut FoldState,
@@ -362,7 +365,7 @@ impl<D: Disk> Fold<'_, D> {
         there
     }
 
-    /// Answers a call from what is known of a block inside one window.
+    /// Evaluates a call from the statistics of a block that fits in one window.
     fn answer(&self, state: &mut FoldState, slot: usize, call: usize, unread: &Unread) -> Answer {
         let PartialCall { column, kind } = self.calls[call];
         let Output::Field { wanted, as_type, cast } = &self.projection.outputs[column] else {
@@ -431,7 +434,7 @@ impl<D: Disk> Fold<'_, D> {
     }
 }
 
-/// Whether a later block's extreme takes the place of one held: on equal values the earlier stays.
+/// Returns whether a later block's minimum or maximum beats the current one. The earlier block wins ties.
 fn is_better(kind: PartialKind, new: &Value, held: &Value) -> bool {
     use std::cmp::Ordering;
     let order = match (new, held) {

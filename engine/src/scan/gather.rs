@@ -1,17 +1,17 @@
-//! Rows out of several chunks, in any order: what merges end in.
+//! Gathers rows from several chunks in a given order. This is the last step of a merge.
 //!
-//! The order is decided first, then each column is copied in one plain loop.
+//! The caller determines the order first, so that each column can be copied in one simple loop.
 
 use crate::model::{Bitmap, Column, ColumnData, StringColumn};
 
-/// One row: number of its chunk, and its row there.
+/// A chunk index and a row index within that chunk.
 pub type RowAt = (u32, u32);
 
-/// The columns of the rows in the order given. `chunks` are the columns of each chunk, all of the same types; one that no
-/// row comes from may be of any shape.
+/// Returns the columns of the rows listed in `order`. `chunks` holds each chunk's columns, which must have
+/// the same types in all chunks that `order` refers to.
 pub fn gather(chunks: &[&[Column]], order: &[RowAt]) -> Vec<Column> {
     let Some(first) = order.first() else { return Vec::new() };
-    // One chunk's rows one after another: mostly whole chunks of one series.
+    // Fast path for consecutive rows of one chunk, typically a whole chunk of one series.
     if order.windows(2).all(|pair| pair[0].0 == pair[1].0 && pair[0].1 + 1 == pair[1].1) {
         let (start, end) = (first.1 as usize, first.1 as usize + order.len());
         return chunks[first.0 as usize].iter().map(|column| column.slice(start, end)).collect();
@@ -104,7 +104,7 @@ mod tests {
             column(FieldType::String, &[text(""), text("bb"), text("a"), text("bb")]),
         ];
         assert_eq!(gathered, want);
-        // Of rows that all have a value no bitmap is left.
+        // The presence bitmap is omitted if every row has a value.
         assert_eq!(gather(&[&one, &other], &[(0, 0), (1, 0)])[0].present, None);
         assert_eq!(gather(&[&one], &[(0, 0), (0, 1)]), one);
         assert!(gather(&[&one], &[]).is_empty());

@@ -1,5 +1,5 @@
-//! The rows of one tag set in the order of time: merged from all its series at once where memory allows, else in
-//! [`Passes`], which go on behind the last row handed out.
+//! Returns the rows of one tag set in time order. All series are merged at once if memory allows. Otherwise
+//! [`MultiPassReader`] continues after the last row returned.
 
 use super::passes::{Passes, Position};
 use super::request::{ScanChunk, ScanGroup, TagFilter};
@@ -7,10 +7,10 @@ use super::rows::{Merge, Reading, directed};
 use crate::disk::Disk;
 use crate::error::Result;
 
-/// See the module's head. One per tag set of a scan for rows.
+/// Reads the rows of one tag set in time order.
 pub struct InOrder {
     group: ScanGroup,
-    /// Finds the tag set's series again, and most of them there may be (0: any number).
+    /// The filter that selects the tag set's series, and the maximum number of series (0 means no limit).
     filter: Option<TagFilter>,
     series_max: u64,
     left: u64,
@@ -24,7 +24,8 @@ enum Way {
 }
 
 impl InOrder {
-    /// `merge` `None`: not all series fit into memory. `limit` 0: all rows.
+    /// Creates a reader. Pass `None` for `merge` if the series do not all fit in memory. A `limit` of 0 means
+    /// all rows.
     pub fn new(
         group: ScanGroup,
         merge: Option<Merge>,
@@ -37,12 +38,13 @@ impl InOrder {
         Self { group, filter, series_max, left, last: None, way }
     }
 
-    /// Whether it may go on in passes when there is no memory left: passes cannot tell which rows come ahead.
+    /// Returns whether the reader can switch to multiple passes when memory runs out. Multi-pass reading does
+    /// not support lookahead order.
     pub fn has_another_way(&self) -> bool {
         matches!(&self.way, Way::Merge(merge) if !merge.is_ahead())
     }
 
-    /// Goes on in passes.
+    /// Switches to multi-pass reading, continuing after the last row returned.
     pub fn in_passes<D: Disk>(mut self, reading: &Reading<'_, D>) -> Self {
         let passes = Way::Passes(Passes::new(self.last.clone()));
         if let Way::Merge(merge) = std::mem::replace(&mut self.way, passes) {
@@ -67,7 +69,7 @@ impl InOrder {
         Ok(chunk)
     }
 
-    /// Gives back what is held.
+    /// Releases the reader's memory reservation.
     pub fn finish<D: Disk>(self, reading: &Reading<'_, D>) {
         match self.way {
             Way::Merge(merge) => merge.finish(reading.budget),

@@ -1,18 +1,21 @@
-//! The read path inside one core, step by step.
+//! The read path within one core.
 //!
-//! [`Scan::start`] takes what it reads ([`ShardView`]s, consistent for its whole life) and a [`ScanRequest`];
-//! [`Scan::next`] gives chunk after chunk. Dropping the scan ends it and gives its memory back.
+//! [`Scan::start`] takes a [`ScanRequest`] and the [`ShardView`]s to read, which stay consistent for the life
+//! of the scan. [`Scan::next`] returns one chunk at a time. Dropping the scan cancels it and releases its
+//! memory.
 //!
-//! 1. [`source`]: the shards' files and caches as numbered sources; which series pass the tag filter, in key order.
-//! 2. [`tag_sets`]: series are put into tag sets by the dimensions, tag sets into the order of the scan.
-//! 3. [`cursor`]: one series in time order out of all its sources, blocks read as late as possible.
-//! 4. [`projection`], [`filter`]: the row filter, the columns asked for in the types asked for.
-//! 5. rows: [`rows`] merges the series of a tag set by time, or keeps the first rows only;
-//!    partials: [`fold`] folds them into [`partial`]s per [`window`], from block statistics where these suffice.
+//! 1. [`source`] numbers the shards' files and caches, and finds the series that match the tag filter, in key
+//!    order.
+//! 2. [`tag_sets`] groups the series by the `GROUP BY` tags, and sorts the tag sets in scan order.
+//! 3. [`cursor`] merges all sources of one series in time order, reading blocks as late as possible.
+//! 4. [`projection`] and [`filter`] apply the row filter and produce the requested columns and types.
+//! 5. For row output, [`rows`] merges the series of a tag set by time, or keeps only the first rows. For
+//!    aggregate output, [`PartialAggregator`] computes [`partial`] aggregates per [`window`], from block
+//!    statistics where possible.
 //!
-//! Work gives way after a fraction of a millisecond ([`crate::pace::Pace`]). Memory is counted in [`budget`].
+//! A scan yields after a fraction of a millisecond of work. [`budget`] tracks its memory.
 //!
-//! The query layer uses [`merge_partials`] and [`filter::Program`] by itself.
+//! The query layer also uses [`merge_partials`] and [`filter::Program`] directly.
 
 pub mod budget;
 pub mod catalog;
@@ -52,27 +55,29 @@ use rows::{CHUNK_ROWS, Merge, Reading, TOP_ROWS_MAX, Top};
 use source::{FoundSeries, ShardSources, Sources};
 use tag_sets::{BlockKeeping, Members, TagSets};
 
-/// Nanoseconds, about, that it takes to get ready for a column or a call: there may be thousands of them.
+/// Approximate setup cost in nanoseconds per column or call. A request can have thousands of them.
 const COLUMN_NS: u64 = 200;
 
-/// A running scan of one core. See the module's head.
+/// A running scan on one core. See the module documentation.
 pub struct Scan<D: Disk> {
     sources: Sources<D>,
     request: ScanRequest,
     projection: Projection,
     budget: Budget,
     groups: TagSets<D>,
-    /// Bytes that the series of the tag set at hand count for.
+    /// Bytes reserved for the series of the current tag set.
     group_held: u64,
-    /// The tag set whose rows are being handed out.
+    /// The reader for the tag set whose rows are being returned.
     merging: Option<InOrder>,
     ready: VecDeque<ScanChunk>,
     series_found: u64,
 }
 
 impl<D: Disk> Scan<D> {
-    /// A scan over these shards; opens the files that overlap its time. `reservation` is the scan's part of the core's query pool, grown as
-    /// it goes. Errors: `Error::Invalid` for a row filter that does not compile.
+    /// Starts a scan over these shards, opening the files that overlap its time range. `reservation` is the
+    /// scan's share of the core's query pool, and grows as needed.
+    ///
+    /// Returns `Error::Invalid` if the row filter does not compile.
     pub async fn start(
         views: Vec<ShardView<D>>,
         request: ScanRequest,
@@ -82,7 +87,7 @@ impl<D: Disk> Scan<D> {
         Self::over(shards, request, reservation).await
     }
 
-    /// As [`Scan::start`], over sources that are open already.
+    /// Starts a scan over sources that are already open. See [`Scan::start`].
     pub async fn over(
         shards: Vec<ShardSources<D>>,
         request: ScanRequest,
@@ -91,7 +96,11 @@ impl<D: Disk> Scan<D> {
         if let ScanOutput::Partials { calls, window } = &request.output {
             let is_bad = calls.iter().any(|call| call.column >= request.columns.len());
             if is_bad || window.is_some_and(|window| window.every <= 0) {
-                return Err(Error::Invalid("a partial call without a column, or an empty window".to_owned()));
+                return Err(Error::Invalid(
+                    "invalid scan request: an aggregate refers to a missing column, or the window \
+                     length is not positive"
+                        .to_owned(),
+                ));
             }
         }
         let sources = Sources::open(shards, &request.measurement, request.time).await?;
@@ -109,7 +118,7 @@ impl<D: Disk> Scan<D> {
         })
     }
 
-    /// The next chunk; `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<ScanChunk>> {
         loop {
             if let Some(chunk) = self.ready.pop_front() {
@@ -172,7 +181,7 @@ impl<D: Disk> Scan<D> {
         }))
     }
 
-    /// Gives back what the series of the tag set at hand count for.
+    /// Releases the memory reserved for the series of the current tag set.
     fn forget_group(&mut self) {
         self.budget.give_back(std::mem::take(&mut self.group_held));
     }
@@ -191,7 +200,7 @@ impl<D: Disk> Scan<D> {
         }
     }
 
-    /// All series of a tag set at once.
+    /// Starts a merge of all series of a tag set.
     async fn merge(&mut self, mut members: Members<D>, limit: u64, ahead: bool) -> Result<Merge> {
         let found = match members {
             Members::List(list) => list.into(),
@@ -215,7 +224,7 @@ impl<D: Disk> Scan<D> {
         while let Some(found) = self.next_member(&mut members).await? {
             match top.series(&self.reading(), found).await {
                 Ok(()) => {}
-                // So many rows do not fit.
+                // The rows do not fit in memory, so fall back to multiple passes.
                 Err(Error::Budget { .. }) => {
                     top.give_up(&self.budget);
                     self.forget_group();
@@ -273,12 +282,12 @@ impl<D: Disk> Scan<D> {
         }
     }
 
-    /// Bytes held now.
+    /// Returns the bytes currently reserved.
     pub fn held_bytes(&self) -> u64 {
         self.budget.held()
     }
 
-    /// The most bytes held at once so far.
+    /// Returns the peak number of bytes reserved so far.
     pub fn peak_bytes(&self) -> u64 {
         self.budget.peak()
     }

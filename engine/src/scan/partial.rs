@@ -1,12 +1,13 @@
-//! Partial aggregates: what a core hands to the asker, and how parts are put together.
+//! Partial aggregates, which each core computes and the coordinator merges.
 //!
-//! A [`PartialTable`] holds one tag set: a slot per window, and per call one mergeable state per slot. Rows, block
-//! statistics and other tables' columns are folded into it in any order of series; a series' own rows come in time
-//! order. The rules that make the answer one and the same however the work was cut:
-//! * count and integer sums add up (wrapping);
-//! * a float sum is the sum of its pieces in the order they are folded; a piece is the rows of one block within one
-//!   window, summed by [`kernel::sum_floats`], which is also what block statistics hold;
-//! * min and max: on equal values the earlier time; first and last: on equal times the larger value.
+//! A [`PartialTable`] covers one tag set. It has one slot per window, and one mergeable state per call and
+//! slot. Rows, block statistics and the results of other tables can be added in any series order, but the
+//! rows of one series must arrive in time order. These rules keep the result independent of how the work was
+//! divided:
+//! * Counts and integer sums use wrapping addition.
+//! * A float sum adds up subtotals in the order in which they arrive. A subtotal covers the rows of one block
+//!   within one window and is computed by [`kernel::sum_floats`], as the sums in block statistics are.
+//! * `min` and `max` break ties by the earlier time. `first` and `last` break ties by the larger value.
 
 use std::ops::Range;
 
@@ -18,29 +19,30 @@ use crate::model::kernel;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value, Window};
 use crate::pace::Pace;
 
-/// Floats of fewer rows are summed window by window: a processor overlaps short sums by itself.
+/// Minimum number of rows for summing the floats of several windows in one interleaved loop. The CPU overlaps
+/// shorter sums by itself.
 const TOGETHER_ROWS_MIN: usize = 128;
 
-/// Windows of another core's answer merged between two looks at who else waits, and about how long each takes, and
-/// each value in it.
+/// The number of windows merged between yield checks, and the approximate cost in nanoseconds of each window
+/// and each value in it.
 const MERGED_AT_ONCE: usize = 512;
 const MERGE_NS: u64 = 30;
 
-/// The partials of one tag set.
+/// The partial aggregates of one tag set.
 pub struct PartialTable {
     window: Option<Window>,
-    /// Where the one window starts when there are no windows.
+    /// The start time reported for the single window of a query without windows.
     unwindowed: i64,
     calls: Vec<PartialCall>,
     states: Vec<State>,
-    /// Window starts in order of arrival: the slots.
+    /// The start time of each slot's window, in order of arrival.
     starts: Vec<i64>,
     slots: HashMap<i64, usize>,
-    /// The slot found last: the next window asked for is mostly the next slot.
+    /// The most recently used slot. The next lookup is usually for the slot after it.
     recent: usize,
 }
 
-/// The state of one call: a slot per window.
+/// The state of one call, with one slot per window.
 enum State {
     Count(Vec<i64>),
     SumFloat(Totals<f64>),
@@ -51,7 +53,7 @@ enum State {
     Unsigned(Selected<u64>),
     Boolean(Selected<bool>),
     String(Selected<Vec<u8>>),
-    /// A sum of what cannot be added: no window ever has a value.
+    /// The sum of a non-numeric type, which never has a value.
     Never(FieldType),
 }
 
@@ -60,18 +62,18 @@ struct Totals<T> {
     present: Bitmap,
 }
 
-/// Selected values with their times.
+/// The values chosen by a selector, and their timestamps.
 struct Selected<T> {
     kind: PartialKind,
     values: Vec<T>,
     times: Vec<i64>,
     present: Bitmap,
-    /// Of first and last: whether more than one value of that time was offered.
+    /// For `first` and `last`, whether more than one value was offered with the selected timestamp.
     tied: Bitmap,
 }
 
 impl PartialTable {
-    /// A table without slots. `types` are the types of the columns the calls point at, by position.
+    /// Creates an empty table. `types` holds the column types, indexed by [`PartialCall::column`].
     pub fn new(window: Option<Window>, unwindowed: i64, calls: &[PartialCall], types: &[FieldType]) -> Self {
         let states = calls.iter().map(|call| State::new(call.kind, types[call.column])).collect();
         Self {
@@ -85,9 +87,9 @@ impl PartialTable {
         }
     }
 
-    /// Bytes held, not counting the text of selected strings.
+    /// Returns the memory usage in bytes, excluding the contents of selected strings.
     pub fn bytes(&self) -> usize {
-        // A start, a map entry, and per call a value and a time.
+        // Each window has a start time, a map entry, and a value and timestamp per call.
         self.starts.len() * (8 + 20 + 17 * self.calls.len())
     }
 
@@ -95,7 +97,7 @@ impl PartialTable {
         self.starts.len()
     }
 
-    /// Folds rows of one series, in ascending order of time.
+    /// Aggregates rows of one series, which must be in ascending time order.
     pub fn fold_rows(&mut self, times: &[i64], columns: &[Column]) {
         let mut runs = runs(self.window, self.unwindowed, times);
         loop {
@@ -115,12 +117,12 @@ impl PartialTable {
         }
     }
 
-    /// Folds the rows of one call only, all within the window of `slot`.
+    /// Aggregates rows for a single call. All rows must be within the window of `slot`.
     pub fn fold_call(&mut self, slot: usize, call: usize, times: &[i64], column: &Column) {
         self.states[call].fold(slot, times, column, 0..times.len());
     }
 
-    /// The slot of the window that starts at `start`, made when it is new.
+    /// Returns the slot of the window that starts at `start`, creating it if necessary.
     #[inline]
     pub fn slot(&mut self, start: i64) -> usize {
         for near in [self.recent, self.recent + 1] {
@@ -139,14 +141,15 @@ impl PartialTable {
         slot
     }
 
-    /// Adds `count` values whose number alone is asked for.
+    /// Adds `count` to a `count` call.
     pub fn add_count(&mut self, slot: usize, call: usize, count: u64) {
         if let State::Count(counts) = &mut self.states[call] {
             counts[slot] = counts[slot].wrapping_add(count as i64);
         }
     }
 
-    /// Adds a sum made elsewhere by the same rules; one of another type than the column's counts for nothing.
+    /// Adds a precomputed sum that follows this module's rules. Ignores a sum whose type differs from the
+    /// column's.
     pub fn add_sum(&mut self, slot: usize, call: usize, sum: &Value) {
         match (&mut self.states[call], sum) {
             (State::SumFloat(totals), Value::Float(sum)) => totals.add(slot, |held| held + sum),
@@ -160,7 +163,7 @@ impl PartialTable {
         }
     }
 
-    /// Offers one value of a selecting call.
+    /// Offers one value to a selector call.
     pub fn offer(&mut self, slot: usize, call: usize, time: i64, value: &Value) {
         match (&mut self.states[call], value) {
             (State::Float(held), Value::Float(value)) => held.offer(slot, time, *value),
@@ -172,8 +175,8 @@ impl PartialTable {
         }
     }
 
-    /// Whether a value like this, at the earliest at `earliest` and at the latest at `latest`, could change the state:
-    /// if not, a block known by its statistics need not be read.
+    /// Returns whether `value`, at some time in `earliest..=latest`, could change the state. If not, a block
+    /// with these statistics need not be read.
     pub fn could_win(&self, slot: usize, call: usize, value: &Value, earliest: i64, latest: i64) -> bool {
         match (&self.states[call], value) {
             (State::Float(held), Value::Float(value)) => held.could_win(slot, value, earliest, latest),
@@ -185,8 +188,8 @@ impl PartialTable {
         }
     }
 
-    /// Whether any value of a first or last call, at the earliest at `earliest` and at the latest at `latest`, could
-    /// change the state; true for other calls.
+    /// Returns whether any value in `earliest..=latest` could change the state of a `first` or `last` call.
+    /// Always true for other calls.
     pub fn could_win_at(&self, slot: usize, call: usize, earliest: i64, latest: i64) -> bool {
         match &self.states[call] {
             State::Float(held) => held.could_win_at(slot, earliest, latest),
@@ -198,13 +201,13 @@ impl PartialTable {
         }
     }
 
-    /// Makes room for so many windows more.
+    /// Reserves capacity for `windows` more windows.
     fn reserve(&mut self, windows: usize) {
         self.starts.reserve(windows);
         self.slots.reserve(windows);
     }
 
-    /// Folds some windows of another table's answer for the same calls.
+    /// Merges a range of windows from another table's result for the same calls.
     fn merge(&mut self, windows: &[i64], partials: &[PartialColumn], part: Range<usize>) {
         for from in part {
             let slot = self.slot(windows[from]);
@@ -217,7 +220,7 @@ impl PartialTable {
         }
     }
 
-    /// Window starts and one column per call; windows without any value are left out.
+    /// Returns the window starts and one column per call. Windows without any value are omitted.
     pub fn finish(mut self, descending: bool) -> (Vec<i64>, Vec<PartialColumn>) {
         let mut order: Vec<usize> = (0..self.starts.len())
             .filter(|slot| self.states.iter().any(|state| state.is_present(*slot)))
@@ -232,9 +235,10 @@ impl PartialTable {
     }
 }
 
-/// Puts the partials that several cores gave for one tag set together. `parts` are windows and columns as in
-/// [`super::request::ScanChunk::Partials`], any number of chunks of any core; all have one column per kind. Gives way in
-/// between.
+/// Merges the partial aggregates that several cores computed for one tag set, yielding periodically.
+///
+/// `parts` holds the windows and columns of any number of [`super::request::ScanChunk::Partials`] from any
+/// core. Each must have one column per entry of `kinds`.
 pub async fn merge_partials(
     kinds: &[PartialKind],
     descending: bool,
@@ -248,7 +252,7 @@ pub async fn merge_partials(
     let types: Vec<FieldType> = model.iter().map(|partial| partial.values.field_type()).collect();
     let calls: Vec<PartialCall> =
         kinds.iter().enumerate().map(|(column, kind)| PartialCall { column, kind: *kind }).collect();
-    // The width of the windows does not matter here: their starts are given.
+    // The window length is irrelevant here because the window starts are already known.
     let mut table = PartialTable::new(None, 0, &calls, &types);
     table.reserve(parts.iter().map(|(windows, _)| windows.len()).max().unwrap_or(0));
     for (windows, partials) in parts {
@@ -281,7 +285,7 @@ impl State {
     fn add_slot(&mut self) {
         match self {
             Self::Count(counts) => counts.push(0),
-            // The neutral element of float addition: -0.0 + x is x for every x.
+            // -0.0 is the identity of float addition: -0.0 + x == x for every x, including the sign of zero.
             Self::SumFloat(totals) => totals.add_slot(-0.0),
             Self::SumInteger(totals) => totals.add_slot(0),
             Self::SumUnsigned(totals) => totals.add_slot(0),
@@ -331,7 +335,7 @@ impl State {
         }
     }
 
-    /// [`Self::fold`] for each slot with its rows.
+    /// Calls [`Self::add_rows`] for each slot and its range of rows.
     fn fold_runs(
         &mut self,
         slots: &[usize],
@@ -428,7 +432,7 @@ impl State {
         }
     }
 
-    /// The time of what is selected.
+    /// Returns the timestamp of the selected value.
     fn selected_time(&self, slot: usize) -> Option<i64> {
         let (times, present) = match self {
             Self::Float(selected) => (&selected.times, &selected.present),
@@ -491,7 +495,7 @@ impl<T: Copy + Default> Totals<T> {
         self.present.set(slot, true);
     }
 
-    /// Slots without a value hold the type's zero, as everywhere in columns.
+    /// Returns the totals in the given slot order. Slots without a value hold zero, as in every column.
     fn take(&self, order: &[usize]) -> Vec<T> {
         order
             .iter()
@@ -579,7 +583,8 @@ impl<T: kernel::Scalar> Selected<T> {
     ) {
         let is_extreme = matches!(self.kind, PartialKind::Min | PartialKind::Max);
         if is_extreme && present.is_none() && self.present.get(slot) {
-            // Of many series few have a window's extreme: where the others have theirs does not matter.
+            // Few series contain a window's minimum or maximum, so check the value before searching for its
+            // row.
             let Some((earliest, latest)) = rows.clone().next().zip(rows.clone().next_back()) else { return };
             let best = kernel::extreme_value(&values[rows.clone()], self.kind == PartialKind::Max);
             if best.is_some_and(|best| !self.could_win(slot, &best, times[earliest], times[latest])) {
@@ -601,7 +606,7 @@ impl<T: kernel::Scalar> Selected<T> {
 
 impl Selected<Vec<u8>> {
     fn offer_string(&mut self, slot: usize, time: i64, value: &[u8]) {
-        // Most offers of a full slot lose by their time alone; only a winner, or a tie, is copied.
+        // Most values lose on their timestamp alone, so copy the string only if it can win or tie.
         let wins_by_time = match self.kind {
             PartialKind::First => time <= self.times[slot],
             PartialKind::Last => time >= self.times[slot],

@@ -1,8 +1,9 @@
-//! The rows of a tag set with more series than memory has room for at once, in the order of time all the same.
+//! Returns the rows of a tag set in time order when its series do not all fit in memory.
 //!
-//! Its series are walked again and again. Each pass keeps the rows that come next after those handed out, as many as half
-//! of the free budget holds. Rows that come later are passed over, mostly without reading them, and found again by a later
-//! pass. Memory so depends on the budget alone; the work, on how many budgets full of rows there are.
+//! The reader makes repeated passes over the series. Each pass retains the rows that follow those already
+//! returned, up to half of the free budget. Later rows are skipped, usually without being read, and are found
+//! again by a later pass. Memory use therefore depends only on the budget, and the number of passes on the
+//! ratio of data size to budget.
 
 use std::collections::BinaryHeap;
 use std::rc::Rc;
@@ -16,70 +17,73 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::TimeRange;
 
-/// Rows put in order, or copied, between two looks at whether to give way.
+/// Number of rows sorted or copied between yield checks.
 const STEP_ROWS: usize = 1024;
-/// Nanoseconds, about, that a row takes to be put in order.
+/// Approximate cost in nanoseconds of sorting one row.
 const ORDERED_NS: u64 = 100;
-/// Nanoseconds, about, that a series takes of which nothing is read.
+/// Approximate cost in nanoseconds of visiting a series without reading it.
 const WALKED_NS: u64 = 1_000;
-/// Bytes a kept row takes beside its values: its place, twice while a pass is brought to order.
+/// Memory overhead per retained row. Its entry counts twice, because entries are copied while a pass is
+/// sorted.
 const PLACE_BYTES: u64 = 2 * size_of::<Kept>() as u64;
-/// Bytes the key of a series takes beside its text, and those a chunk does.
+/// Memory overhead per series key and per chunk.
 const KEY_BYTES: u64 = 64;
 const CHUNK_BYTES: u64 = 256;
-/// Share of the free budget that a pass fills.
+/// A pass may use `1 / BUDGET_DIVISOR` of the free budget.
 const BUDGET_SHARE: u64 = 2;
 
-/// A place in the order of a tag set's rows: directed time, then series key.
+/// A position in a tag set's row order: directed time, then series key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Position {
     pub time: i64,
     pub key: Vec<u8>,
 }
 
-/// A row of the pass at hand. The order is that of the rows; no two have the same time and series.
+/// A row retained by the current pass. Entries sort in output order, and no two have the same time and
+/// series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Kept {
     time: i64,
-    /// Number of the series within the pass.
+    /// The index of the series within the pass.
     series: u32,
     chunk: u32,
     row: u32,
 }
 
-/// See the module's head. One per tag set.
+/// Reads the rows of one tag set in multiple passes. See the module documentation.
 pub struct Passes {
-    /// Where the next pass begins, behind this; `None`: at the first row.
+    /// The next pass starts after this position, or at the first row if `None`.
     after: Option<Position>,
-    /// Rows were left to a later pass.
+    /// True if rows remain for a later pass.
     is_more: bool,
     pass: Pass,
-    /// Rows of the pass in order, last first.
+    /// The rows of the current pass that have not been returned, in reverse output order.
     ordered: Vec<Kept>,
 }
 
-/// The rows of one pass, so far.
+/// The rows collected so far by one pass.
 #[derive(Default)]
 struct Pass {
     kept: BinaryHeap<Kept>,
     chunks: Vec<Rc<OutputRows>>,
-    /// Of chunks and keys, what is not kept any more included.
+    /// The size of the chunks and keys, including rows that are no longer retained.
     bytes: u64,
-    /// Series of kept rows by their numbers, and how many each has.
+    /// The index, key and retained row count of each series, sorted by index.
     series: Vec<(u32, Rc<Vec<u8>>, u32)>,
-    /// Counted against the budget.
+    /// Bytes reserved from the budget.
     held: u64,
-    /// Rows beyond the last one kept were passed over.
+    /// True if rows after the last retained row were skipped.
     is_cut: bool,
 }
 
 impl Passes {
-    /// All rows behind `after`.
+    /// Creates a reader for all rows after `after`.
     pub fn new(after: Option<Position>) -> Self {
         Self { after, is_more: true, pass: Pass::default(), ordered: Vec::new() }
     }
 
-    /// The next chunk of at most `rows_max` rows; `None` at the end. `series_max`: see the request.
+    /// Returns the next chunk of at most `rows_max` rows, or `None` at the end. `series_max` is the request's
+    /// series limit.
     pub async fn next<D: Disk>(
         &mut self,
         reading: &Reading<'_, D>,
@@ -112,7 +116,7 @@ impl Passes {
         }))
     }
 
-    /// Walks all series, and leaves the rows that come next in order.
+    /// Runs one pass over all series and stores the next rows in `ordered`.
     async fn run<D: Disk>(
         &mut self,
         reading: &Reading<'_, D>,
@@ -141,7 +145,7 @@ impl Passes {
         Ok(())
     }
 
-    /// The rows of the series that may come next.
+    /// Adds the rows of one series that may belong to this pass.
     async fn series<D: Disk>(
         &mut self,
         reading: &Reading<'_, D>,
@@ -174,11 +178,11 @@ impl Passes {
         Ok(())
     }
 
-    /// The part of the time in which rows of the series with this key come behind those handed out.
+    /// Returns the time range in which this series' rows follow those already returned.
     fn time_left<D: Disk>(&self, reading: &Reading<'_, D>, key: &[u8]) -> TimeRange {
         let Some(after) = &self.after else { return reading.time };
         let time = directed(after.time, reading.descending);
-        // Of equal times, the series behind in the order are still to come.
+        // At the last returned timestamp, only series with greater keys remain.
         let is_done = key <= after.key.as_slice();
         let TimeRange { start, end } = reading.time;
         match (reading.descending, is_done) {
@@ -189,14 +193,15 @@ impl Passes {
         }
     }
 
-    /// Gives back what is held.
+    /// Releases the reader's memory reservation.
     pub fn finish<D: Disk>(mut self, reading: &Reading<'_, D>) {
         self.pass.drop_all(reading);
     }
 }
 
 impl Pass {
-    /// Whether a row of the series is passed over: it comes behind what was passed over already.
+    /// Returns whether a row must be left for a later pass because it follows the last row of a truncated
+    /// pass.
     fn is_behind(&self, time: i64, series: u32) -> bool {
         self.is_cut && self.kept.peek().is_none_or(|last| (time, series) > (last.time, last.series))
     }
@@ -218,7 +223,7 @@ impl Pass {
                 self.bytes += key.len() as u64 + KEY_BYTES;
             }
         }
-        // Series of few rows share chunks.
+        // Series with few rows share chunks.
         let chunk_rows = chunk_rows(rows.columns.len());
         let is_joined = self.chunks.last().is_some_and(|last| last.len() + rows.len() <= chunk_rows);
         if !is_joined {
@@ -248,7 +253,8 @@ impl Pass {
         self.bytes + self.kept.len() as u64 * PLACE_BYTES
     }
 
-    /// Counts what is kept; beyond `bytes_max`, or where the budget has no more, the later half is let go.
+    /// Reserves memory for the retained rows. Drops the later half of them until they fit in both `bytes_max`
+    /// and the budget.
     async fn fit<D: Disk>(
         &mut self,
         sources: &Sources<D>,
@@ -279,7 +285,7 @@ impl Pass {
         }
         self.is_cut = true;
         self.series.retain(|(_, _, count)| *count > 0);
-        // What was let go of goes out of the chunks too.
+        // Rebuild the chunks without the dropped rows.
         let mut kept = std::mem::take(&mut self.kept).into_vec();
         let mut chunks = Vec::with_capacity(kept.len().div_ceil(STEP_ROWS));
         let width = self.chunks.iter().map(|chunk| chunk.columns.len()).max().unwrap_or(0);

@@ -1,4 +1,5 @@
-//! From stored columns to the columns a request asks for: which fields to decode, the row filter, types.
+//! Converts stored columns to the requested output. Determines which fields to decode, applies the row
+//! filter, and converts types.
 
 use hashbrown::HashMap;
 
@@ -7,18 +8,18 @@ use super::request::{ScanColumn, ScanRequest};
 use crate::error::Result;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, Value, series_key};
 
-/// What to decode and how to hand it on. One per scan.
+/// The fields that a scan decodes and the columns that it outputs. One per scan.
 pub struct Projection {
-    /// Names of the stored fields to decode, each once.
+    /// The distinct names of the stored fields to decode.
     pub wanted: Vec<Vec<u8>>,
     positions: HashMap<Vec<u8>, usize>,
     pub outputs: Vec<Output>,
     /// The tags among the outputs.
     tags: TagNames,
-    /// Per output: no later one needs the same field.
+    /// For each output, true if no later output uses the same field.
     is_last_use: Vec<bool>,
     filter: Option<Program>,
-    /// Per field of the filter, its position in `wanted`.
+    /// For each field of the filter, its index in `fields`.
     filter_fields: Vec<usize>,
 }
 
@@ -28,15 +29,15 @@ pub enum Output {
     Tag { name: Vec<u8> },
 }
 
-/// How the rows of one series are filtered and what its tags are.
+/// The row filter and tag values for one series.
 pub struct SeriesProjection {
-    /// `None`: all rows pass.
+    /// `None` if all rows pass.
     filter: Option<SeriesProgram>,
-    /// Per output: the tag's value, if it is a tag the series has.
+    /// For each output, the tag value if the output is a tag that the series has.
     tags: Vec<Option<Vec<u8>>>,
 }
 
-/// Rows ready to be handed over: one column per output.
+/// Projected rows, with one column per output.
 #[derive(Debug, Clone, Default)]
 pub struct OutputRows {
     pub times: Vec<i64>,
@@ -81,12 +82,13 @@ impl Projection {
         Ok(Self { wanted, positions, outputs, tags, is_last_use, filter, filter_fields })
     }
 
-    /// Types of the outputs.
+    /// Returns the type of each output.
     pub fn types(&self) -> Vec<FieldType> {
         self.outputs.iter().map(Output::field_type).collect()
     }
 
-    /// For the series with this canonical key; `None` when no row of it can pass.
+    /// Specializes the projection for the series with this canonical key. Returns `None` if none of its rows
+    /// can pass the filter.
     pub fn for_series(&self, key: &[u8]) -> Option<SeriesProjection> {
         let filter = match &self.filter {
             None => None,
@@ -103,7 +105,8 @@ impl Projection {
         Some(SeriesProjection { filter, tags })
     }
 
-    /// Filters rows and gives them the shape asked for. Rows without any field asked for are left out.
+    /// Filters rows and converts them to the output columns. Rows that have none of the requested fields are
+    /// dropped.
     pub fn project(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         if !rows.has_mixed_types() {
             return self.project_one_type(series, rows);
@@ -119,7 +122,7 @@ impl Projection {
         all
     }
 
-    /// As [`project`](Self::project), for rows in which every field has a single column.
+    /// Implements [`project`](Self::project) for rows in which every field has a single column.
     fn project_one_type(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         let mut times = rows.times;
         let mut stored: Vec<Option<Column>> = vec![None; self.wanted.len()];
@@ -158,9 +161,11 @@ impl Projection {
         rows
     }
 
-    /// The one row of a series at `time`, without a row filter. `value` says what a stored field has there: `None` when it is
-    /// not known, `Some(None)` when it has none. `None` when a value is not known, or when the row may be one to be left
-    /// out.
+    /// Builds the single row of a series at `time`, without applying the row filter.
+    ///
+    /// `value` returns a stored field's value at that time: `None` if it is unknown, and `Some(None)` if the
+    /// field has no value. Returns `None` if any value is unknown or the row has none of the requested
+    /// fields.
     pub fn project_one(
         &self,
         series: &SeriesProjection,
@@ -183,7 +188,8 @@ impl Projection {
         is_kept.then(|| OutputRows { times: vec![time], columns })
     }
 
-    /// Whether some output has a value in each of these rows, so that none of them is left out.
+    /// Returns whether some output field has a value in every row, which guarantees that no row is dropped
+    /// for having no fields.
     pub fn keeps_every_row(&self, rows: &Rows) -> bool {
         let finder = rows.finder();
         self.outputs.iter().any(|output| match output {
@@ -223,7 +229,7 @@ impl SeriesProjection {
 }
 
 impl Projection {
-    /// Name of the `at`-th field of the filter.
+    /// Returns the name of the filter's field at index `at`.
     pub fn filter_field(&self, at: usize) -> Option<&[u8]> {
         self.filter_fields.get(at).map(|wanted| self.wanted[*wanted].as_slice())
     }
@@ -254,13 +260,13 @@ impl OutputRows {
         self.times.is_empty()
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> u64 {
         let columns: usize = self.columns.iter().map(Column::bytes).sum();
         (self.times.len() * 8 + columns) as u64
     }
 
-    /// Keeps the first rows, or the last.
+    /// Keeps only the rows in `start..end`.
     pub fn cut(&mut self, start: usize, end: usize) {
         if start == 0 && end == self.len() {
             return;
@@ -279,7 +285,7 @@ fn tag_column(value: Option<&[u8]>, rows: usize) -> Column {
     Column { data, present: None }
 }
 
-/// A column in the type asked for; `None` when its values do not pass.
+/// Converts a column to `as_type`. Returns `None` if the conversion is not allowed.
 pub fn converted(column: Column, as_type: FieldType, cast: bool) -> Option<Column> {
     if column.field_type() == as_type {
         return Some(column);

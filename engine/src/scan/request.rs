@@ -1,17 +1,18 @@
-//! What may be asked of one core's data, and the shape of the answers.
+//! Requests for one core's data, and their responses.
 //!
-//! Plain owned values only: they travel between cores, and one day between nodes. Three kinds of question:
+//! All types are plain owned values, because they are sent between cores and between nodes. There are two
+//! kinds of request:
 //!
-//! * [`ScanRequest`] → a stream of [`ScanChunk`]s: rows merged in time order per tag set, or partials per
-//!   (tag set, window).
-//! * [`CatalogRequest`] → one [`CatalogReply`]: which measurements, fields, tags and series there are.
-//! * `EXPLAIN`'s counts are part of the catalogue.
+//! * A [`ScanRequest`] returns a stream of [`ScanChunk`]s: either rows in time order per tag set, or partial
+//!   aggregates per tag set and window.
+//! * A [`SchemaQuery`] returns one [`SchemaQueryReply`], which lists measurements, fields, tags or series, or
+//!   holds the counts for `EXPLAIN`.
 //!
 //! Names are unescaped bytes.
 
 use crate::model::{Column, FieldType, ShardGroupId, ShardId, TimeRange, Value, Window};
 
-/// A shard to read, and the group whose field types it uses.
+/// A shard to read, and the shard group whose field types it uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardRef {
     pub shard: ShardId,
@@ -20,79 +21,83 @@ pub struct ShardRef {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScanRequest {
-    /// Shards of this core to read; a series' rows of several shards are joined.
+    /// The shards to read on this core. A series' rows are combined across shards.
     pub shards: Vec<ShardRef>,
     pub measurement: Vec<u8>,
     pub time: TimeRange,
-    /// Which series; decided from keys alone.
+    /// Selects series by their keys.
     pub series: Option<TagFilter>,
-    /// Which rows; evaluated on the columns and the series' tags. `None`: all.
+    /// Selects rows by their fields and tags. `None` selects all rows.
     pub rows: Option<Expr>,
-    /// What each row carries, in order. A row in which every `Field` column is absent is not emitted.
+    /// The output columns, in order. A row is omitted if all of its `Field` columns are absent.
     pub columns: Vec<ScanColumn>,
-    /// GROUP BY tags, in the order wanted in [`ScanGroup::values`].
+    /// The `GROUP BY` tags, in the order of [`ScanGroup::values`].
     pub dimensions: Vec<Vec<u8>>,
     pub descending: bool,
     pub output: ScanOutput,
-    /// Bytes of memory the scan may hold on this core; more is refused with `Error::Budget`.
+    /// The scan's memory limit on this core. Exceeding it fails with `Error::Budget`.
     pub budget_bytes: u64,
-    /// Most series the scan may touch; 0 is no limit. More is refused with `Error::Limit`.
+    /// The maximum number of series to scan, or 0 for no limit. Exceeding it fails with `Error::Limit`.
     pub series_max: u64,
 }
 
 /// One output column of a scan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ScanColumn {
-    /// A field. `as_type`: values of this type pass; integers are promoted to float when float is asked for; with
-    /// `cast`, numbers convert to one another; anything else is absent.
+    /// A field, read as `as_type`. Integers are promoted to floats, and `cast` allows conversion between all
+    /// numeric types. Values of any other type are absent.
     Field { name: Vec<u8>, as_type: FieldType, cast: bool },
-    /// A tag as a string column; absent when the series does not have it.
+    /// A tag, as a string column. Absent if the series does not have the tag.
     Tag { name: Vec<u8> },
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum ScanOutput {
-    /// Rows in time order (on equal times in ascending order of series keys, whatever the direction) within a tag set. At most `limit` rows per tag set are
-    /// needed (0: all); series tags are given per row only through `Tag` columns.
+    /// Rows in time order within each tag set. Rows with equal timestamps are in ascending series key order,
+    /// in both scan directions. At most `limit` rows are needed per tag set (0 means all). Tags appear as row
+    /// values only through `Tag` columns.
     ///
-    /// With `ahead`, each row comes in the place of the row before it in its series, and the first row of every series
-    /// at once, so that the asker knows how each series goes on; with a limit, the rows after that many rows.
+    /// With `lookahead`, each row is sent at the sort position of the previous row of its series, and the
+    /// first row of every series is sent up front. The coordinator then always knows the next row of each
+    /// series. With a limit, the output includes the successors of the first `limit` rows.
     Rows { limit: u64, ahead: bool },
-    /// Partials per window (`None`: one window, the whole range).
+    /// Partial aggregates per window. If `window` is `None`, the whole time range is one window.
     Partials { window: Option<Window>, calls: Vec<PartialCall> },
 }
 
 /// A partial aggregate of one field column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PartialCall {
-    /// Position in [`ScanRequest::columns`].
+    /// An index into [`ScanRequest::columns`].
     pub column: usize,
     pub kind: PartialKind,
 }
 
-/// Aggregates that can be computed in parts and merged. All others are computed from rows by the asker.
+/// Aggregates that can be computed in parts and merged. The coordinator computes all others from rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PartialKind {
     Count,
-    /// Float sums are made in time order within a series; integers wrap.
+    /// Floats are summed in time order within a series. Integer sums wrap.
     Sum,
-    /// With the earliest time the least value has.
+    /// The minimum value, with the earliest timestamp at which it occurs.
     Min,
     Max,
-    /// With its time; on equal times the larger value.
+    /// The earliest value, with its timestamp. The larger value wins a tie.
     First,
     Last,
 }
 
-/// One tag set of a scan's answer.
+/// Identifies one tag set in a scan's result.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ScanGroup {
-    /// Values of the dimensions, in their order; empty where a series lacks the tag.
+    /// The value of each dimension, in request order. Empty if the series does not have the tag.
     pub values: Vec<Vec<u8>>,
 }
 
-/// A piece of an answer. Groups come in ascending order of their values (descending if asked so); a group's chunks
-/// follow each other, its rows in time order (descending if asked so). About a thousand rows a chunk.
+/// A part of a scan's result, with about a thousand rows.
+///
+/// Groups are sorted by their values, and a group's chunks are consecutive, with rows in time order. Both
+/// orders are reversed in a descending scan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ScanChunk {
     Rows {
@@ -100,15 +105,16 @@ pub enum ScanChunk {
         times: Vec<i64>,
         /// One column per [`ScanRequest::columns`] entry.
         columns: Vec<Column>,
-        /// Per row, position in `series_keys`: breaks ties of equal times between cores.
+        /// For each row, an index into `series_keys`. Used to order rows with equal timestamps from different
+        /// cores.
         series: Vec<u32>,
-        /// Canonical keys of the series of this chunk.
+        /// The canonical keys of the series in this chunk.
         series_keys: Vec<Vec<u8>>,
     },
     Partials {
         group: ScanGroup,
-        /// Starts of the windows that have rows, ascending (descending if asked so); the range's start without
-        /// windows.
+        /// The start times of the non-empty windows, in scan order. Without windows, this is the start of the
+        /// time range.
         windows: Vec<i64>,
         /// One per call.
         partials: Vec<PartialColumn>,
@@ -116,7 +122,7 @@ pub enum ScanChunk {
 }
 
 impl ScanChunk {
-    /// Memory in use, in bytes.
+    /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> u64 {
         let text = |texts: &[Vec<u8>]| texts.iter().map(|text| text.len() + 24).sum::<usize>();
         let bytes = match self {
@@ -133,19 +139,20 @@ impl ScanChunk {
     }
 }
 
-/// Partials of one call, one slot per window. `present` says which windows had a value.
+/// The partial aggregates of one call, with one row per window. Windows without a value are absent in
+/// `values`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PartialColumn {
-    /// Count: integers. Sum: the column's type. Min, Max, First, Last: the column's type.
+    /// Integers for `Count`; otherwise the type of the input column.
     pub values: Column,
-    /// Times of the selected values for Min, Max, First, Last; empty otherwise.
+    /// The timestamps of the selected values for `Min`, `Max`, `First` and `Last`. Empty otherwise.
     pub times: Vec<i64>,
-    /// Whether several series had a value at the time of First, or Last: exactly where there is one window; of several,
-    /// some may have.
+    /// For `First` and `Last`, whether several series had a value at the selected timestamp. Exact for a
+    /// single window; with several windows, it means that some of them may have a tie.
     pub tied: bool,
 }
 
-/// A condition on tags alone; a missing tag is the empty string.
+/// A condition on tags only. A missing tag is treated as the empty string.
 #[derive(Debug, Clone, PartialEq)]
 pub enum TagFilter {
     Equal {
@@ -156,7 +163,7 @@ pub enum TagFilter {
         name: Vec<u8>,
         value: Vec<u8>,
     },
-    /// Unanchored search; the pattern has been compiled once by the asker and is known to be good.
+    /// An unanchored regular expression search. The coordinator has already validated the pattern.
     Matches {
         name: Vec<u8>,
         pattern: String,
@@ -167,17 +174,18 @@ pub enum TagFilter {
     },
     And(Vec<TagFilter>),
     Or(Vec<TagFilter>),
-    /// All series, or none.
+    /// Matches all series or none.
     Constant(bool),
 }
 
 impl TagFilter {
-    /// All of the conditions; those that are such lists themselves are taken apart.
+    /// Returns the conjunction of `parts`, flattening any that are themselves `And`.
     pub fn all(parts: impl IntoIterator<Item = Self>) -> Self {
         let mut all = Vec::new();
         for part in parts {
             match part {
-                // A long chain comes as pairs of all before and one more: what is gathered is not moved again.
+                // A long chain is built one operand at a time, so reuse the accumulated vector instead of
+                // copying it.
                 Self::And(inner) if all.is_empty() => all = inner,
                 Self::And(inner) => all.extend(inner),
                 part => all.push(part),
@@ -186,7 +194,7 @@ impl TagFilter {
         Self::And(all)
     }
 
-    /// Any of the conditions; those that are such lists themselves are taken apart.
+    /// Returns the disjunction of `parts`, flattening any that are themselves `Or`.
     pub fn any(parts: impl IntoIterator<Item = Self>) -> Self {
         let mut any = Vec::new();
         for part in parts {
@@ -200,13 +208,13 @@ impl TagFilter {
     }
 }
 
-/// A row expression. Comparisons of unlike types are false; an absent operand makes arithmetic absent and a comparison
-/// false.
+/// A row expression. Comparisons of incompatible types are false. An absent operand makes arithmetic absent
+/// and comparisons false.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
-    /// A field, in the type that its value has in each row.
+    /// A field, with the type that its value has in each row.
     Field(Vec<u8>),
-    /// A tag; the empty string when the series lacks it.
+    /// A tag, or the empty string if the series does not have it.
     Tag(Vec<u8>),
     Time,
     Literal(Value),
@@ -215,13 +223,13 @@ pub enum Expr {
         left: Box<Expr>,
         right: Box<Expr>,
     },
-    /// `left =~ /pattern/`, or `!~` when negated; false when absent or not a string.
+    /// `left =~ /pattern/`, or `!~` if negated. False if `left` is absent or not a string.
     Matches {
         left: Box<Expr>,
         pattern: String,
         negated: bool,
     },
-    /// A math function of InfluxQL by its lower-case name.
+    /// An InfluxQL math function, identified by its lowercase name.
     Call {
         name: String,
         arguments: Vec<Expr>,
@@ -248,16 +256,16 @@ pub enum BinaryOp {
     BitXor,
 }
 
-/// Questions about what exists. Deleted series and fields are not listed.
+/// A query for measurements, fields, tags or series. Deleted series and fields are not listed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CatalogRequest {
     pub shards: Vec<ShardRef>,
-    /// `None`: all measurements.
+    /// `None` selects all measurements.
     pub measurements: Option<Vec<Vec<u8>>>,
     pub time: TimeRange,
     pub series: Option<TagFilter>,
     pub what: CatalogKind,
-    /// Most items wanted, counted before any merge with other cores; 0 is all.
+    /// The maximum number of items, applied before merging with other cores. 0 means no limit.
     pub limit: u64,
     pub budget_bytes: u64,
 }
@@ -270,10 +278,10 @@ pub enum CatalogKind {
     Schema,
     /// Series keys.
     Series,
-    /// Keys of the first series in an order, of those that share their place in it one. `rows`: only of series whose rows may
-    /// pass.
+    /// The keys of the first series in `order`, with one key for each distinct sort key. If `rows` is set,
+    /// series whose rows cannot pass it are skipped.
     FirstSeries { order: SeriesOrder, rows: Option<Expr> },
-    /// Distinct values of these tag keys per measurement; the limit is that of each.
+    /// The distinct values of these tag keys. The limit applies to each measurement separately.
     TagValues { keys: Vec<Vec<u8>> },
     /// Counts for EXPLAIN: series, files, blocks, bytes.
     Cost,
@@ -281,9 +289,9 @@ pub enum CatalogKind {
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum SeriesOrder {
-    /// By measurement and tags as they are, not as keys escape them.
+    /// By unescaped measurement and tags, which can differ from the order of the escaped keys.
     Tags,
-    /// By their tag sets of these names: see [`tag_set_place`](super::first::tag_set_place).
+    /// By the tag set formed from these tag keys. See [`tag_set_sort_key`](super::first::tag_set_sort_key).
     TagSets(Vec<Vec<u8>>),
 }
 
@@ -293,7 +301,7 @@ pub enum CatalogReply {
     Measurements(Vec<Vec<u8>>),
     /// Sorted by measurement.
     Schema(Vec<MeasurementSchema>),
-    /// Canonical keys, sorted, those greater than the last one of the answer before.
+    /// Canonical series keys, sorted.
     Series(Vec<Vec<u8>>),
     /// (measurement, key, value), sorted, distinct.
     TagValues(Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>),

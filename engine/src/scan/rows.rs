@@ -1,12 +1,15 @@
-//! The rows of one tag set, merged by time and series key.
+//! Merges the rows of one tag set by time and series key.
 //!
-//! Two ways, by what is asked for (a third are [`super::passes`], where there are too many series for one merge):
-//! * [`top`] for a small limit: series after series, keeping the best rows only. A series whose next row cannot be among
-//!   them is not read, so that the first row of a million series costs a few blocks, and memory for the limit's rows;
-//! * [`Merge`] for everything else: all series of the tag set at once, each opened when the merge comes to its first
-//!   row. Where their blocks do not fit into the budget together, each keeps less of its block and reads it again.
+//! There are two strategies here. A third, [`super::passes`], handles tag sets with too many series for one
+//! merge.
+//! * [`TopRows`] handles small limits. It visits one series at a time and retains only the first `limit` rows
+//!   overall. A series whose next row cannot be among them is not read, so finding the first row of a million
+//!   series reads a few blocks and needs memory only for `limit` rows.
+//! * [`SeriesMerger`] handles everything else. It merges all series of the tag set at once, and starts
+//!   reading each one when the merge reaches its first row. If their blocks do not all fit in the budget,
+//!   each series buffers part of its block and reads the block again later.
 //!
-//! Rows of equal times come in ascending order of their series' keys, in both directions.
+//! Rows with equal timestamps are returned in ascending series key order, in both scan directions.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -24,19 +27,21 @@ use crate::error::Result;
 use crate::limits::rows_max as rows_max_of;
 use crate::model::{Column, Rows, TimeRange};
 
-/// Rows of a chunk, about: large enough to amortise a message, small enough for the first cache levels.
+/// Target number of rows per chunk: large enough to amortize the cost of a message, and small enough for the
+/// L1 and L2 caches.
 pub const CHUNK_ROWS: usize = 1024;
-/// The greatest limit that is answered by keeping the best rows of all series.
+/// The largest limit that [`TopRows`] handles.
 pub const TOP_ROWS_MAX: u64 = 4096;
-/// Fewest rows of a block that a merge keeps per series when memory is short: a block is read at most 64 times.
+/// Minimum number of rows that a merge buffers per series when memory is short, so that a block is read at
+/// most 64 times.
 const KEPT_ROWS_MIN: u64 = 16;
-/// Units of work per value brought into an answer.
+/// Approximate cost in nanoseconds of each output value.
 const ROW_UNITS: u64 = 8;
-/// The same per piece of a series, and per column of it, however few rows it has.
+/// Approximate fixed cost in nanoseconds of each cursor item, and of each of its columns.
 const PIECE_UNITS: u64 = 500;
 const COLUMN_UNITS: u64 = 40;
 
-/// What all series of a scan are read by.
+/// The state shared by all series of a scan that returns rows.
 pub struct Reading<'a, D: Disk> {
     pub sources: &'a Sources<D>,
     pub projection: &'a Projection,
@@ -46,21 +51,21 @@ pub struct Reading<'a, D: Disk> {
 }
 
 impl<D: Disk> Reading<'_, D> {
-    /// The rows that come first, so many, and all others.
+    /// Splits `rows` into the `first` rows in scan order and the rest.
     fn cut(&self, rows: Rows, first: usize) -> (Rows, Rows) {
         let at = if self.descending { rows.len() - first } else { first };
         let (before, behind) = (rows.part(0, at), rows.part(at, rows.len()));
         if self.descending { (behind, before) } else { (before, behind) }
     }
 
-    /// The time of the row that comes last.
+    /// Returns the last timestamp in scan order.
     fn far_end(&self, times: &[i64]) -> i64 {
         let last = if self.descending { times.first() } else { times.last() };
         last.copied().unwrap_or_default()
     }
 }
 
-/// Rows of a chunk of so many columns.
+/// Returns the number of rows per chunk for this many columns.
 pub(super) fn chunk_rows(columns: usize) -> usize {
     CHUNK_ROWS.min(rows_max_of(columns))
 }
@@ -70,17 +75,18 @@ pub(super) fn directed(time: i64, descending: bool) -> i64 {
     if descending { !time } else { time }
 }
 
-/// One series being read.
+/// Reads the projected rows of one series.
 pub(super) struct SeriesRows {
     pub(super) key: Rc<Vec<u8>>,
     cursor: Cursor,
     projection: SeriesProjection,
-    /// Stored rows that come next, of which too many were read.
+    /// Rows that have been decoded but not yet projected and returned.
     rest: Option<Rows>,
 }
 
 impl SeriesRows {
-    /// `None` when no row of the series can pass. `rows_wanted`: that many may be all that are read.
+    /// Opens a series, or returns `None` if none of its rows can pass the filter. `rows_hint` is the number
+    /// of rows after which the caller may stop.
     pub(super) fn open<D: Disk>(
         reading: &Reading<'_, D>,
         found: FoundSeries,
@@ -104,14 +110,15 @@ impl SeriesRows {
         Ok(bound.map(|time| directed(time, reading.descending)))
     }
 
-    /// The next rows in the direction of the scan, at most about `rows_max` of them; never empty.
+    /// Returns the next rows in scan order, or `None` at the end. The result is never empty, and `rows_max`
+    /// is a soft limit.
     pub(super) async fn next<D: Disk>(
         &mut self,
         reading: &Reading<'_, D>,
         rows_max: usize,
     ) -> Result<Option<OutputRows>> {
         let wanted = &reading.projection.wanted;
-        // Every column asked for takes room in every row.
+        // Every output column uses memory in every row, so wide rows need a lower limit.
         let wide_max = rows_max_of(reading.projection.outputs.len());
         loop {
             let rest = self.rest.take().map(Piece::Rows);
@@ -154,7 +161,7 @@ impl SeriesRows {
                 let (first, rest) = reading.cut(stored, wide_max);
                 stored = first;
                 if unread.is_some() && rows_max < wide_max {
-                    // So many series are open that each keeps little: it is read again.
+                    // Too many series are open to buffer the rest, so read the block again later.
                     is_cut = true;
                 } else {
                     if let (Some(unread), true) = (unread.take(), is_cut) {
@@ -189,7 +196,7 @@ impl SeriesRows {
         }
     }
 
-    /// The row of an unread block that comes first in the direction, where it is known without reading the block.
+    /// Returns an unread block's first row in scan order, if it is known without reading the block.
     fn edge<D: Disk>(&self, reading: &Reading<'_, D>, unread: &Unread) -> Option<OutputRows> {
         let Reading { sources, projection, descending, .. } = *reading;
         if self.projection.filter().is_some() || !unread.is_whole {
@@ -203,8 +210,8 @@ impl SeriesRows {
         projection.project_one(&self.projection, time, |field| sources.edge_value(block, field, descending))
     }
 
-    /// Reads a block, or of one that no row is filtered out of the `rows_max` rows that come first; whether it has
-    /// more.
+    /// Reads a block, and truncates it to the first `rows_max` rows in scan order if projection cannot drop
+    /// any row. Also returns whether it was truncated.
     async fn read<D: Disk>(
         &self,
         reading: &Reading<'_, D>,
@@ -234,18 +241,18 @@ fn picked(rows: &OutputRows, order: &[usize]) -> OutputRows {
     }
 }
 
-/// Rows out of several chunks, in the order given.
+/// Copies rows from several chunks in the given order.
 pub(super) fn gathered(chunks: &[Rc<OutputRows>], order: &[RowAt]) -> OutputRows {
     let times = order.iter().map(|(chunk, row)| chunks[*chunk as usize].times[*row as usize]).collect();
     let columns: Vec<&[Column]> = chunks.iter().map(|chunk| chunk.columns.as_slice()).collect();
     OutputRows { times, columns: gather(&columns, order) }
 }
 
-/// Series keys of a chunk's rows, each once.
+/// The distinct series keys of a chunk's rows.
 #[derive(Default)]
 pub(super) struct Keys {
     pub(super) keys: Vec<Vec<u8>>,
-    /// By number of the series in the tag set: its position in `keys`.
+    /// Maps a series' index in the tag set to its index in `keys`.
     positions: hashbrown::HashMap<u32, u32>,
 }
 
@@ -258,19 +265,19 @@ impl Keys {
     }
 }
 
-/// The best rows so far of a tag set, for a small limit.
+/// The first `limit` rows of a tag set among the series seen so far. Used for small limits.
 pub struct Top {
     limit: usize,
-    /// Best first: directed time, number of the series, chunk, row.
+    /// (directed time, series index, chunk, row) of each retained row, in output order.
     kept: Vec<(i64, u32, u32, u32)>,
     chunks: Vec<Rc<OutputRows>>,
-    /// Keys of the series that have kept rows, by their numbers.
+    /// The keys of the series that have retained rows, sorted by series index.
     keys: Vec<(u32, Rc<Vec<u8>>)>,
     next_series: u32,
     held: u64,
 }
 
-/// Chunks of candidates held before the kept rows are copied together.
+/// Maximum number of candidate chunks before the retained rows are compacted into one.
 const TOP_CHUNKS_MAX: usize = 64;
 
 impl Top {
@@ -279,12 +286,12 @@ impl Top {
         Self { limit, kept: Vec::new(), chunks: Vec::new(), keys: Vec::new(), next_series: 0, held: 0 }
     }
 
-    /// The directed time from which on rows of further series are of no use.
+    /// Returns the directed time at or after which rows of later series cannot be in the result.
     fn worst(&self) -> Option<i64> {
         if self.kept.len() < self.limit { None } else { self.kept.last().map(|row| row.0) }
     }
 
-    /// Considers the next series in key order.
+    /// Adds the qualifying rows of a series. Series must be added in key order.
     pub async fn series<D: Disk>(&mut self, reading: &Reading<'_, D>, found: FoundSeries) -> Result<()> {
         let number = self.next_series;
         self.next_series += 1;
@@ -293,7 +300,7 @@ impl Top {
         let mut is_known = false;
         while taken < self.limit {
             let Some(bound) = series.bound(reading).await? else { break };
-            // On equal times the series that came before wins.
+            // For equal timestamps, the earlier series wins.
             if self.worst().is_some_and(|worst| bound >= worst) {
                 break;
             }
@@ -325,7 +332,7 @@ impl Top {
         self.kept.extend(
             times.map(|(row, time)| (directed(*time, reading.descending), series, chunk, row as u32)),
         );
-        // Both parts are in order: a stable sort merges them.
+        // Both runs are already sorted, so the stable sort only has to merge them.
         self.kept.sort();
         self.kept.truncate(self.limit);
         self.chunks.push(Rc::new(rows));
@@ -347,15 +354,15 @@ impl Top {
         self.keys.retain(|(number, _)| numbers.binary_search(number).is_ok());
     }
 
-    /// Gives back what is held.
+    /// Discards the rows and releases their memory reservation.
     pub fn give_up(self, budget: &Budget) {
         budget.give_back(self.held);
     }
 
-    /// The chunks of the answer.
+    /// Returns the result chunks and releases the memory reservation.
     pub fn finish(mut self, budget: &Budget, group: &ScanGroup) -> Vec<ScanChunk> {
         budget.give_back(self.held);
-        // Mostly one series gave them all.
+        // Usually all rows come from one series and need no compaction.
         let is_one = |chunk: &Rc<OutputRows>| {
             chunk.len() == self.kept.len() && self.kept.iter().zip(0..).all(|(row, at)| row.3 == at)
         };
@@ -396,32 +403,34 @@ impl Top {
     }
 }
 
-/// All series of a tag set, merged. See the module's head.
+/// A k-way merge of all series of a tag set. See the module documentation.
 pub struct Merge {
     series: Vec<Merging>,
-    /// The next row of each series: directed time, number of the series. Ahead, the time is that of the row before.
+    /// (directed time, series index) of each series' next row. In lookahead mode, the time is that of the
+    /// series' previous row.
     heap: BinaryHeap<Reverse<(i64, u32)>>,
     ahead: bool,
-    /// Rows still wanted; ahead, first rows do not count.
+    /// The number of rows still needed. In lookahead mode, the first row of each series does not count.
     left: u64,
-    /// Where those ahead end: rows in the places of rows of this time still come.
+    /// In lookahead mode, the last heap time to output. Set when the limit is reached.
     last: Option<i64>,
     rows_max: Option<usize>,
 }
 
 struct Merging {
     rows: SeriesRows,
-    /// Read and not handed on, from row `at` on.
+    /// Buffered rows. Those from index `at` onward have not been returned yet.
     chunk: Option<Rc<OutputRows>>,
     at: usize,
     held: u64,
 }
 
-/// Bytes a series of a merge takes before anything is read of it.
+/// Memory used by each series in a merge before any rows are read.
 const SERIES_BYTES: u64 = 400;
 
 impl Merge {
-    /// Takes all series of the tag set, in key order. `limit` 0: all rows.
+    /// Creates a merge of all series of the tag set, which must be in key order. A `limit` of 0 means all
+    /// rows.
     pub async fn new<D: Disk>(
         reading: &Reading<'_, D>,
         found: Vec<FoundSeries>,
@@ -434,10 +443,10 @@ impl Merge {
             ahead,
             left: if limit == 0 { u64::MAX } else { limit },
             last: None,
-            // Of a single row's sake no block is read whole.
+            // Avoid reading a whole block for a single row.
             rows_max: (ahead && limit == 1).then_some(1),
         };
-        // Ahead, the first row of a series does not count.
+        // In lookahead mode, the first row of a series does not count toward the limit.
         let rows_wanted = match (merge.rows_max, limit) {
             (Some(rows), _) => rows,
             (None, 0) => usize::MAX,
@@ -461,12 +470,12 @@ impl Merge {
         Ok(merge)
     }
 
-    /// See [`super::request::ScanOutput::Rows`].
+    /// Returns whether the merge is in lookahead mode. See [`super::request::ScanOutput::Rows`].
     pub fn is_ahead(&self) -> bool {
         self.ahead
     }
 
-    /// The next chunk of about [`CHUNK_ROWS`] rows; `None` at the end.
+    /// Returns the next chunk of about [`CHUNK_ROWS`] rows, or `None` at the end.
     pub async fn next<D: Disk>(
         &mut self,
         reading: &Reading<'_, D>,
@@ -476,7 +485,7 @@ impl Merge {
         let wanted = if self.ahead { chunk_rows } else { (chunk_rows as u64).min(self.left) as usize };
         let mut order: Vec<(u32, u32)> = Vec::with_capacity(wanted);
         let mut chunks: Vec<Rc<OutputRows>> = Vec::new();
-        // Per series of this merge, where its present chunk stands in `chunks`.
+        // Maps each series to the index of its current chunk in `chunks`.
         let mut places: hashbrown::HashMap<u32, u32> = hashbrown::HashMap::new();
         let mut keys = Keys::default();
         let mut series = Vec::with_capacity(wanted);
@@ -490,7 +499,7 @@ impl Merge {
             let Some(chunk) = merging.chunk.clone() else {
                 places.remove(&number);
                 if let Some(time) = self.load(reading, number).await? {
-                    // The bound may have been too low: the row takes its true place.
+                    // The bound may have been too low, so requeue the series with the row's actual time.
                     self.heap.push(Reverse((if self.ahead { bound } else { time }, number)));
                 }
                 continue;
@@ -510,7 +519,7 @@ impl Merge {
             merging.at = end;
             let row_before = directed(chunk.times[end - 1], reading.descending);
             if self.ahead {
-                // The first row of a series does not count.
+                // The first row of a series does not count toward the limit.
                 let counted = (end - start) as u64 - u64::from(bound == i64::MIN);
                 self.left = self.left.saturating_sub(counted);
                 if self.left == 0 && self.last.is_none() {
@@ -526,7 +535,7 @@ impl Merge {
                 self.heap.push(Reverse((directed(chunk.times[end], reading.descending), number)));
             } else {
                 merging.chunk = None;
-                // Where it goes on is known without reading.
+                // The next bound is known without reading a block.
                 match merging.rows.bound(reading).await? {
                     Some(bound) => self.heap.push(Reverse((bound, number))),
                     None => self.end(reading, number),
@@ -550,7 +559,8 @@ impl Merge {
         }))
     }
 
-    /// Reads the series' next rows; the directed time of the first, `None` at its end.
+    /// Buffers the next rows of a series. Returns the directed time of the first row, or `None` if the series
+    /// is exhausted.
     async fn load<D: Disk>(&mut self, reading: &Reading<'_, D>, number: u32) -> Result<Option<i64>> {
         let rows_max = self.rows_max(reading);
         let merging = &mut self.series[number as usize];
@@ -566,13 +576,13 @@ impl Merge {
         Ok(Some(time))
     }
 
-    /// Rows to keep of a block so that all series' rows fit into half of what is left of the budget.
+    /// Returns how many rows to buffer per series so that all buffers fit in half of the free budget.
     fn rows_max<D: Disk>(&mut self, reading: &Reading<'_, D>) -> usize {
         let series = self.series.len().max(1) as u64;
         let row_bytes = 8 + 9 * reading.projection.outputs.len() as u64;
         *self.rows_max.get_or_insert_with(|| {
             let rows = reading.budget.free() / 2 / series / row_bytes;
-            // A block read whole is never cut.
+            // There is enough memory for whole blocks, so never truncate them.
             if rows >= CHUNK_ROWS as u64 { usize::MAX } else { rows.max(KEPT_ROWS_MIN) as usize }
         })
     }
@@ -584,15 +594,15 @@ impl Merge {
         merging.chunk = None;
     }
 
-    /// Gives back what the merge still holds.
+    /// Releases the merge's remaining memory reservation.
     pub fn finish(self, budget: &Budget) {
         let held: u64 = self.series.iter().map(|merging| merging.held + SERIES_BYTES).sum();
         budget.give_back(held);
     }
 }
 
-/// Where the rows from `start` on that come before another series' next row end; at least one row. `ahead`: see
-/// [`super::request::ScanOutput::Rows`].
+/// Returns the end of the run of rows from `start` that precede `next`, the next row of any other series. The
+/// run has at least one row. For `lookahead`, see [`super::request::ScanOutput::Rows`].
 fn end_of_run(
     times: &[i64],
     start: usize,
@@ -604,14 +614,14 @@ fn end_of_run(
 ) -> usize {
     let limit = times.len().min(start + rows_max);
     let Some((time, other)) = next else { return limit };
-    // Ahead, a row stands in the place of the one before it.
+    // In lookahead mode, a row sorts by the timestamp of the previous row.
     let place = |row: usize| times[if ahead && row > start { row - 1 } else { row }];
     let comes_first =
         |row: usize| (ahead && row == start) || (directed(place(row), descending), number) < (time, other);
     if comes_first(limit - 1) {
         return limit;
     }
-    // Series mostly take turns row by row.
+    // Series usually alternate row by row, so gallop from the start.
     let mut step = 1;
     while start + step < limit && comes_first(start + step) {
         step *= 2;

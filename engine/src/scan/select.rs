@@ -1,7 +1,7 @@
-//! Which series of a file pass a tag filter, from the file's tag postings.
+//! Uses a file's tag postings to find the series that match a tag filter.
 //!
-//! A missing tag is the empty string: what a condition says about the empty string, it says about the series that have
-//! no value of the tag.
+//! A missing tag is treated as the empty string, so a condition that matches the empty string also matches
+//! series without the tag.
 
 use std::cell::OnceCell;
 use std::future::Future;
@@ -15,12 +15,12 @@ use crate::pace::Pace;
 use crate::postings::{Positions, intersect, subtract, union};
 use crate::tsm::TsmReader;
 
-/// The filter is asked about each key instead of the postings when more than one in this many series pass: walking the
-/// keys costs less than looking most of them up.
+/// If more than `1 / DENSE_DIVISOR` of the series match, the filter is applied to each key instead, because
+/// scanning all keys is cheaper than looking up most of them.
 const DENSE: usize = 8;
 
-/// Ascending positions of the series that pass; `None` when the keys are to be walked and asked one by one, because
-/// there is no filter or most series pass.
+/// Returns the positions of the matching series in ascending order. Returns `None` if there is no filter or
+/// many series match; the caller must then scan and test every key.
 pub async fn matching_positions<D: Disk>(
     reader: &TsmReader<D>,
     measurement: &[u8],
@@ -34,16 +34,16 @@ pub async fn matching_positions<D: Disk>(
     Ok(is_sparse.then_some(chosen))
 }
 
-/// Nanoseconds, about, that a pattern takes to be compiled.
+/// Approximate cost in nanoseconds of compiling a regular expression.
 const COMPILED_NS: u64 = 20_000;
 
-/// Positions of alternatives that are gathered before they are sorted.
+/// Number of positions that an `OR` accumulates before it sorts and deduplicates them.
 const UNSORTED_MAX: usize = 16 << 10;
 
 struct Choice<'a, D: Disk> {
     reader: &'a TsmReader<D>,
     measurement: &'a [u8],
-    /// All series of the measurement, once they are needed: of a million, one found by its tag does not need them.
+    /// All series of the measurement. Loaded lazily, because a lookup by tag value does not need them.
     all: OnceCell<Positions>,
     pace: &'a Pace,
 }
@@ -51,14 +51,14 @@ struct Choice<'a, D: Disk> {
 impl<D: Disk> Choice<'_, D> {
     async fn all(&self) -> Result<&[u32]> {
         if self.all.get().is_none() {
-            // Nobody else asks meanwhile: a choice is made step by step.
+            // Evaluation is sequential, so the cell cannot be set during this await.
             let all = self.reader.measurement_positions(self.measurement).await?;
             let _ = self.all.set(all);
         }
         Ok(self.all.get().map_or(&[], Vec::as_slice))
     }
 
-    /// Boxed, because conditions nest.
+    /// Returns the positions that match `filter`. The future is boxed because the function is recursive.
     fn passing<'f>(&'f self, filter: &'f TagFilter) -> Pin<Box<dyn Future<Output = Result<Positions>> + 'f>> {
         Box::pin(async move {
             if let Some(holds) = about_measurement(filter, self.measurement)? {
@@ -77,7 +77,8 @@ impl<D: Disk> Choice<'_, D> {
                     subtract(self.all().await?, &self.matching(name, &positive).await?)
                 }
                 TagFilter::And(parts) => {
-                    // Equalities first: they are one look-up each, and an empty set ends it.
+                    // Evaluate equalities first. Each needs only one lookup, and an empty result ends the
+                    // loop early.
                     let mut parts: Vec<&TagFilter> = parts.iter().collect();
                     parts.sort_by_key(|part| !matches!(part, TagFilter::Equal { .. }));
                     let mut passing: Option<Positions> = None;
@@ -98,7 +99,8 @@ impl<D: Disk> Choice<'_, D> {
                 }
                 TagFilter::Or(parts) => {
                     let mut passing = Vec::new();
-                    // Sorted now and then, so that parts that overlap do not pile up, and not for every one of thousands.
+                    // Deduplicate periodically, so that overlapping operands do not accumulate. Sorting after
+                    // each of thousands of operands would be too slow.
                     let mut sort_at = UNSORTED_MAX;
                     for part in parts {
                         let these = self.passing(part).await?;
@@ -125,7 +127,7 @@ impl<D: Disk> Choice<'_, D> {
         self.reader.tag_positions(self.measurement, name, value).await
     }
 
-    /// Series that have no value of the tag.
+    /// Returns the series that do not have the tag.
     async fn without_tag(&self, name: &[u8]) -> Result<Positions> {
         let with = self.values_where(name, Work::default(), |_| true).await?;
         Ok(subtract(self.all().await?, &with))
@@ -133,7 +135,7 @@ impl<D: Disk> Choice<'_, D> {
 
     async fn matching(&self, name: &[u8], filter: &TagFilter) -> Result<Positions> {
         let matcher = TagMatcher::new(filter)?;
-        // To compile a pattern takes long enough, and there may be no value.
+        // Charge for compiling the pattern here, because the tag may have no values to charge for.
         matcher.work().spent(self.pace, COMPILED_NS).await;
         let holds = |value: &[u8]| matcher.matches_value(name, value).unwrap_or(false);
         let matching = self.values_where(name, matcher.work(), holds).await?;
@@ -143,7 +145,7 @@ impl<D: Disk> Choice<'_, D> {
         Ok(union(&matching, &self.without_tag(name).await?))
     }
 
-    /// Series whose value of the tag passes; `work` is what it takes to ask.
+    /// Returns the series whose value of the tag satisfies `predicate`. `cost` is the cost of one call to it.
     async fn values_where(
         &self,
         name: &[u8],
@@ -159,11 +161,11 @@ impl<D: Disk> Choice<'_, D> {
             }
             work.spent(self.pace, 100 + 10 * (positions.len() - before) as u64).await;
         }
-        // A series has one value of a tag, so that no position came twice.
+        // A series has one value per tag, so there are no duplicates to remove.
         positions.sort_unstable();
         if positions.len() > self.all().await?.len() {
             return Err(Error::Invalid(format!(
-                "BUG: more series with a tag than series in {}",
+                "BUG: tag postings list more series than the measurement has in {}",
                 self.reader.path()
             )));
         }

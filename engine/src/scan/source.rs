@@ -1,8 +1,8 @@
-//! What a scan reads: the sources of its shards, which series each of them has, and their blocks.
+//! The sources that a scan reads, and their series and blocks.
 //!
-//! This is the only file of the read path that knows how files and caches are asked. A *source* is a file or a shard's
-//! cache; sources are numbered shard after shard, within a shard oldest first, so that of equal times the source with
-//! the greater number wins.
+//! This is the only module of the read path that accesses files and caches directly. A *source* is a file or
+//! a shard's cache. Sources are numbered shard by shard, oldest first within a shard, so the source with the
+//! higher number wins for equal timestamps.
 
 mod cached;
 mod remaining;
@@ -30,7 +30,7 @@ use crate::scan::request::TagFilter;
 use crate::shard::{CacheView, ShardView};
 use crate::tsm::{BlockEntry, ColumnSummary, FieldId, KeySet, Statistics, TsmReader, UnlistedBlocks, Wanted};
 
-/// What is deleted of a series in a file.
+/// Returns the deletes that apply to a series in one file, given the series key.
 pub type Masks = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;
 
 /// The sources of one shard. Cheap to clone.
@@ -44,9 +44,9 @@ pub struct ShardSources<D: Disk> {
 /// A file of a shard.
 pub struct FileSource<D: Disk> {
     pub reader: TsmReader<D>,
-    /// `None`: nothing is deleted in it.
+    /// `None` if the file has no tombstones.
     pub masks: Option<Masks>,
-    /// Keeps the file from being removed while it is read.
+    /// Prevents the file from being removed while it is read.
     pub held: Option<Rc<ShardFile<D>>>,
 }
 
@@ -63,12 +63,12 @@ impl<D: Disk> Clone for FileSource<D> {
 }
 
 impl<D: Disk> ShardSources<D> {
-    /// Files alone, oldest first.
+    /// Creates sources from files only, which must be ordered oldest first.
     pub fn of_files(files: Vec<FileSource<D>>) -> Self {
         Self { files, cache: CacheView::new() }
     }
 
-    /// The sources of these shards that may have rows within `time`; opens their files.
+    /// Returns the sources of these shards, opening the files that overlap `time`.
     pub async fn open_all(views: Vec<ShardView<D>>, time: TimeRange) -> Result<Vec<Self>> {
         let mut shards = Vec::with_capacity(views.len());
         for view in views {
@@ -93,7 +93,7 @@ impl<D: Disk> ShardSources<D> {
 }
 
 impl<D: Disk> FileSource<D> {
-    /// A span that holds all its timestamps.
+    /// Returns a range that contains all of the file's timestamps.
     pub fn span(&self) -> TimeRange {
         file_span(&self.reader)
     }
@@ -111,40 +111,40 @@ pub struct Occurrence {
     pub position: u32,
 }
 
-/// A series, and where it occurs, oldest source first.
+/// A series and its location in each source, oldest source first.
 #[derive(Debug, Clone)]
 pub struct FoundSeries {
-    /// Canonical.
+    /// The canonical series key.
     pub key: Vec<u8>,
     pub occurrences: Vec<Found>,
 }
 
-/// Where a series occurs.
+/// The location of a series in one source.
 #[derive(Debug, Clone)]
 pub struct Found {
     pub occurrence: Occurrence,
-    /// Where its blocks stand, if finding it told; else they are looked up when needed.
+    /// The series' block index, if the lookup returned it. Otherwise it is looked up when needed.
     pub blocks: Option<UnlistedBlocks>,
 }
 
 impl FoundSeries {
-    /// Bytes held.
+    /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len() + 64 + size_of::<Found>() * self.occurrences.len() + self.blocks_bytes()
     }
 
-    /// Of them, what [`forget_blocks`](Self::forget_blocks) lets go.
+    /// Returns the part of [`bytes`](Self::bytes) that [`drop_blocks`](Self::drop_blocks) frees.
     pub fn blocks_bytes(&self) -> usize {
         self.occurrences.iter().filter_map(|found| found.blocks.as_ref()).map(UnlistedBlocks::bytes).sum()
     }
 
-    /// Lets the blocks go: they are looked up again when needed.
+    /// Drops the block indexes. They are looked up again when needed.
     pub fn forget_blocks(&mut self) {
         self.occurrences.iter_mut().for_each(|found| found.blocks = None);
     }
 }
 
-/// A block of one series in one source: known, not read.
+/// A block of one series in one source that has been listed but not yet read.
 #[derive(Debug, Clone)]
 pub struct Block {
     pub time_min: i64,
@@ -156,41 +156,44 @@ pub struct Block {
 
 #[derive(Debug, Clone)]
 enum Body {
-    /// Rows of a cache, as they were when listed.
+    /// Cache rows that were copied when the block was listed.
     Cached(Rc<Rows>),
-    /// Rows of a cache from the block's first time to its last, as they are when read.
+    /// Cache rows within the block's time range, which are copied only when the block is read.
     CachedRest { position: SeriesPosition },
     File {
-        /// All of the occurrence; this one is at `at`, and those up to `end` will be wanted as well.
+        /// The listed blocks of the occurrence. This block is at index `at`, and those before `end` will also
+        /// be needed.
         entries: Rc<[BlockEntry]>,
         at: u32,
         end: u32,
-        /// By field.
+        /// Sorted by field.
         summaries: OnceCell<Rc<[ColumnSummary]>>,
     },
 }
 
-/// Rows that will be read before all others, and maybe alone: so many from one end on.
+/// A hint that the caller reads `rows` rows from one end of the series first, and may then stop.
 #[derive(Debug, Clone, Copy)]
 pub struct First {
     pub rows: usize,
     pub descending: bool,
 }
 
-/// The blocks of an occurrence in time order, and what is deleted in its source.
+/// The blocks of an occurrence in time order, and the deletes that apply to its source.
 #[derive(Default)]
 pub struct Listed {
     pub blocks: Vec<Block>,
-    /// Where blocks lie that are not listed, behind those that are in the direction of the reader.
+    /// The time range of the blocks that were not listed. They follow the listed blocks in the scan
+    /// direction.
     pub older: Option<TimeRange>,
     pub removed: Vec<Mask>,
 }
 
-/// What is known of one column of a block without reading it. `None` where the source does not keep it.
+/// Statistics of one column of a block, available without reading the block. A statistic is `None` if the
+/// source does not store it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ColumnFacts {
     pub field_type: FieldType,
-    /// Rows that have a value.
+    /// The number of rows that have a value.
     pub count: usize,
     pub min: Option<Value>,
     pub max: Option<Value>,
@@ -199,33 +202,33 @@ pub struct ColumnFacts {
     pub last: Option<Value>,
 }
 
-/// What is going to be read of the series that are found.
+/// Which blocks of each series the caller expects to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reads {
-    /// All their blocks.
+    /// All blocks.
     Everything,
-    /// The oldest blocks, mostly no others; or none.
+    /// Usually only the oldest blocks, or none at all.
     Oldest,
     Newest,
 }
 
-/// Nanoseconds, about, that a field of a file takes.
+/// Approximate cost in nanoseconds of indexing one field of a file.
 const FIELD_NS: u64 = 150;
 
-/// The same for listing a block.
+/// Approximate cost in nanoseconds of listing one block.
 const LISTED_NS: u64 = 100;
 
-/// The same for a column of a block that is read, and for each of its values one.
+/// Approximate cost in nanoseconds of reading one column of a block. Each value adds one nanosecond.
 const COLUMN_READ_NS: u64 = 60;
 
-/// The same for passing over all blocks in a page that are older than the newest.
+/// Approximate cost in nanoseconds of skipping to the newest blocks in an index page.
 const NEWEST_LISTED_NS: u64 = 2_000;
 
-/// See the module's head. One per scan.
+/// The files and caches that one scan reads. See the module documentation.
 pub struct Sources<D: Disk> {
     measurement: Vec<u8>,
     list: Vec<Source<D>>,
-    /// Rows of some file have versions, which decide between rows of one time.
+    /// True if any file stores row versions, which resolve conflicts between rows with equal timestamps.
     has_versions: bool,
     pub pace: Pace,
 }
@@ -233,7 +236,7 @@ pub struct Sources<D: Disk> {
 enum Source<D: Disk> {
     File {
         file: FileSource<D>,
-        /// The measurement's fields: name → numbers, mostly one.
+        /// Maps each field name of the measurement to its IDs. Most fields have only one.
         fields: HashMap<Vec<u8>, Vec<FieldId>>,
         names: HashMap<FieldId, Vec<u8>>,
     },
@@ -241,7 +244,7 @@ enum Source<D: Disk> {
 }
 
 impl<D: Disk> Sources<D> {
-    /// Those that may have rows of the measurement within `time`.
+    /// Opens the sources that may have rows of the measurement within `time`.
     pub async fn open(shards: Vec<ShardSources<D>>, measurement: &[u8], time: TimeRange) -> Result<Self> {
         let (mut list, pace) = (Vec::new(), Pace::new());
         for shard in shards {
@@ -273,12 +276,12 @@ impl<D: Disk> Sources<D> {
         Ok(Self { measurement: measurement.to_vec(), list, has_versions, pace })
     }
 
-    /// The series of the measurement that pass the filter, in the order of their keys.
+    /// Returns a stream of the measurement's series that match the filter, in key order.
     pub async fn series(&self, filter: Option<&TagFilter>, reads: Reads) -> Result<SeriesStream<D>> {
         let matcher = TagMatcher::optional(filter)?;
         let mut feeds: Vec<Feed<D>> = self.list.iter().map(|_| Feed::End).collect();
         let mut twins: Vec<Vec<Twin>> = vec![Vec::new(); self.list.len()];
-        // Files that are walked, and which series they have.
+        // The files whose keys are scanned, and their key sets.
         let mut walked: Vec<(usize, KeySet)> = Vec::new();
         for at in self.in_order_of(reads) {
             let file = match &self.list[at] {
@@ -302,7 +305,8 @@ impl<D: Disk> Sources<D> {
                 None => Feed::all_of(file, &self.measurement, set),
                 Some(positions) => Feed::Chosen { positions, next: 0, keys: VecDeque::new() },
             };
-            // A walk finds blocks as well: where all are wanted it costs less than looking each of them up.
+            // Scanning the keys also finds the blocks. If all blocks are needed, scanning each file is
+            // cheaper than one lookup per series, so the file gets no mirrors.
             if let Some(set) = set
                 && (reads != Reads::Everything || matches!(feeds[at], Feed::Chosen { .. }))
             {
@@ -312,7 +316,7 @@ impl<D: Disk> Sources<D> {
         SeriesStream::begin(self, feeds, twins, matcher).await
     }
 
-    /// The sources, those that are read first before others.
+    /// Returns the source indexes, starting with the sources that will be read first.
     fn in_order_of(&self, reads: Reads) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.list.len()).collect();
         if reads == Reads::Newest {
@@ -324,7 +328,7 @@ impl<D: Disk> Sources<D> {
         order
     }
 
-    /// A span that holds all rows of the occurrence.
+    /// Returns a range that contains all rows of the occurrence.
     pub fn span(&self, occurrence: Occurrence) -> TimeRange {
         match &self.list[occurrence.source as usize] {
             Source::Cache(cache) => cache.time_range(),
@@ -332,20 +336,21 @@ impl<D: Disk> Sources<D> {
         }
     }
 
-    /// The blocks of an occurrence that overlap `time`; those behind the rows of `first` may be left out.
+    /// Lists the blocks of an occurrence that overlap `time`. Blocks beyond the rows in `hint` may be
+    /// omitted.
     pub async fn list(
         &self,
         found: &Found,
         key: &[u8],
         wanted: &[Vec<u8>],
         time: TimeRange,
-        first: Option<First>,
+        hint: Option<First>,
     ) -> Result<Listed> {
         let Occurrence { source, position } = found.occurrence;
         match &self.list[source as usize] {
-            Source::Cache(cache) => Ok(self.list_cached(cache, found.occurrence, wanted, time, first).await),
+            Source::Cache(cache) => Ok(self.list_cached(cache, found.occurrence, wanted, time, hint).await),
             Source::File { file, .. } => {
-                let newest = first.filter(|first| first.descending).map(|first| first.rows);
+                let newest = hint.filter(|hint| hint.descending).map(|hint| hint.rows);
                 let mut older = None;
                 let found: Rc<[BlockEntry]> = match (&found.blocks, newest) {
                     (Some(unlisted), Some(rows)) => {
@@ -387,8 +392,8 @@ impl<D: Disk> Sources<D> {
         }
     }
 
-    /// What is known of a column of an unread block: `None` when it says nothing, `Some(None)` when the block does not
-    /// have the column.
+    /// Returns the statistics of a column of an unread block. Returns `None` if they are unavailable, and
+    /// `Some(None)` if the block does not have the column.
     pub fn facts(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnFacts>> {
         let (Body::File { entries, at, summaries, .. }, Source::File { file, fields, .. }) =
             (&block.body, &self.list[block.source as usize])
@@ -400,7 +405,7 @@ impl<D: Disk> Sources<D> {
         let summaries = match summaries.get() {
             Some(summaries) => summaries,
             None => {
-                // Damage is reported by the read that follows.
+                // On corruption, the caller falls back to reading the block, which reports the error.
                 let mut made = file.reader.summaries(entry).ok()?;
                 made.sort_by_key(|summary| summary.field);
                 summaries.get_or_init(|| made.into())
@@ -411,12 +416,13 @@ impl<D: Disk> Sources<D> {
             summaries[first..].iter().take_while(move |summary| summary.field == *number)
         });
         let Some(summary) = found.next() else { return Some(None) };
-        // A field that changed its type within one file is for the rows to tell.
+        // If the field has several types in this block, the rows must be read.
         if found.next().is_some() { None } else { Some(Some(ColumnFacts::of(summary))) }
     }
 
-    /// The first or last value of a column of an unread block in a file, if every row has one: `None` when what is known
-    /// does not say, `Some(None)` when the block does not have the column.
+    /// Returns the first or last value of a column of an unread file block, provided that every row has a
+    /// value. Returns `None` if the statistics are insufficient, and `Some(None)` if the block does not have
+    /// the column.
     pub fn edge_value(&self, block: &Block, field: &[u8], is_last: bool) -> Option<Option<Value>> {
         let Some(facts) = self.facts(block, field)? else { return Some(None) };
         if facts.count != block.rows {
@@ -425,14 +431,14 @@ impl<D: Disk> Sources<D> {
         Some(Some(if is_last { facts.last } else { facts.first }?))
     }
 
-    /// The first or last row of an unread block of a cache.
+    /// Returns the first or last row of a block whose rows were already copied from the cache.
     pub fn cached_edge(&self, block: &Block, is_last: bool) -> Option<Rows> {
         let Body::Cached(rows) = &block.body else { return None };
         let at = if is_last { rows.len().checked_sub(1)? } else { 0 };
         Some(rows.part(at, at + 1))
     }
 
-    /// The first or last row of an unread block, out of what is known of it; `None` when that does not say.
+    /// Returns the first or last row of a block without reading it, or `None` if that is not possible.
     pub fn edge(&self, block: &Block, wanted: &[Vec<u8>], is_last: bool) -> Option<Rows> {
         if let Some(row) = self.cached_edge(block, is_last) {
             return Some(row);
@@ -447,8 +453,8 @@ impl<D: Disk> Sources<D> {
         (!rows.fields.is_empty()).then_some(rows)
     }
 
-    /// Least and greatest value of a block's column as floats, for ruling the block out; `None` when they are not known
-    /// for certain (integers beyond 2^53 are no exact floats).
+    /// Returns the minimum and maximum of a block's column as floats, for pruning. Returns `None` if they are
+    /// unknown or inexact, as for integers beyond 2^53.
     pub fn bounds(&self, block: &Block, field: &[u8]) -> Option<(f64, f64)> {
         let facts = self.facts(block, field)??;
         let exact = |value: Value| match value {
@@ -460,14 +466,15 @@ impl<D: Disk> Sources<D> {
         Some((exact(facts.min?)?, exact(facts.max?)?))
     }
 
-    /// The rows of a block, of the wanted fields only.
+    /// Reads the given fields of a block.
     pub async fn read(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
         let rows = self.read_at_once(block, wanted).await?;
         self.pace.spent((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1)).await;
         Ok(rows)
     }
 
-    /// As [`read`](Self::read), of a block that is merged with others: with versions where these decide.
+    /// Reads a block that will be merged with others. Unlike [`read`](Self::read), this includes the row
+    /// versions if any source has them.
     pub async fn read_to_merge(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
         if !self.has_versions {
             return self.read(block, wanted).await;
@@ -514,12 +521,12 @@ impl<D: Disk> Sources<D> {
         self.list.iter().filter(|source| matches!(source, Source::File { .. })).count() as u64
     }
 
-    /// Whether anything is deleted in any file.
+    /// Returns whether any file has tombstones.
     pub fn has_masks(&self) -> bool {
         self.list.iter().any(|source| matches!(source, Source::File { file, .. } if file.masks.is_some()))
     }
 
-    /// Rows of a series in caches.
+    /// Returns the number of rows that a series has in caches.
     pub fn cached_rows(&self, series: &FoundSeries) -> u64 {
         let rows =
             series.occurrences.iter().map(|found| match &self.list[found.occurrence.source as usize] {
@@ -529,7 +536,8 @@ impl<D: Disk> Sources<D> {
         rows.sum()
     }
 
-    /// Per file of the series: its blocks within `time`, and their bytes.
+    /// Returns the number and total size of the series' blocks within `time`, for each file that has the
+    /// series.
     pub async fn file_blocks(&self, series: &FoundSeries, time: TimeRange) -> Result<Vec<(u64, u64)>> {
         let mut counts = Vec::new();
         for found in &series.occurrences {
@@ -555,7 +563,8 @@ impl<D: Disk> Sources<D> {
         }
     }
 
-    /// The first values of a tag key in the files, in no order across files; `max` of each file at most.
+    /// Returns up to `max` of the smallest values of a tag key from each file. The result is not sorted
+    /// across files.
     pub async fn tag_values_of_files(&self, key: &[u8], max: usize) -> Result<Vec<Vec<u8>>> {
         let mut values = Vec::new();
         for source in &self.list {
@@ -575,7 +584,7 @@ impl<D: Disk> Sources<D> {
 }
 
 impl Block {
-    /// Its rows, where they need not be read.
+    /// Returns the block's rows if they are already in memory, or else the block itself.
     pub fn into_rows(self) -> std::result::Result<Rows, Self> {
         match self.body {
             Body::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
@@ -583,7 +592,7 @@ impl Block {
         }
     }
 
-    /// Bytes of the block in its file.
+    /// Returns the size of the block on disk, or 0 for a cache block.
     pub fn file_bytes(&self) -> u64 {
         match &self.body {
             Body::Cached(_) | Body::CachedRest { .. } => 0,

@@ -1,8 +1,9 @@
-//! The tag sets of a scan, in its order, and the series of each.
+//! Groups the series of a scan into tag sets, in scan order.
 //!
-//! Without dimensions there is one tag set, and its series are streamed, never listed. Else all series are walked and listed
-//! by tag set, as far as half of the free budget goes: tag sets that come later are let go of, and listed when those before
-//! them are done. One that is too large by itself is not listed either: its series are looked up when it is its turn.
+//! Without dimensions there is one tag set, and its series are streamed. Otherwise all series are scanned and
+//! collected by tag set, using up to half of the free budget. Later tag sets that do not fit are evicted, and
+//! are collected by another pass once the earlier ones are done. If a single tag set is too large, its series
+//! are looked up and streamed when the scan reaches it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,20 +15,21 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::TagNames;
 
-/// Share of the free budget that lists of series may take.
+/// Series lists may use `1 / BUDGET_DIVISOR` of the free budget.
 const BUDGET_SHARE: u64 = 2;
 
-/// Share of it that what is known of the listed series' blocks may take beside: index pages are 16 KiB each.
+/// The block indexes of the listed series may use `1 / BLOCKS_DIVISOR` of the free budget. Index pages are 16
+/// KiB each.
 const BLOCKS_SHARE: u64 = 8;
 
-/// See the module's head. One per scan.
+/// Iterates over the tag sets of one scan. See the module documentation.
 pub enum TagSets<D: Disk> {
     Unresolved,
-    /// One tag set, its series streamed.
+    /// A single tag set, whose series are streamed.
     One(Option<SeriesStream<D>>),
     Many {
         listed: BTreeMap<Vec<Vec<u8>>, Listed>,
-        /// The last of them, when more come behind it.
+        /// The last tag set in `listed`, if more tag sets follow it.
         more_after: Option<Vec<Vec<u8>>>,
     },
 }
@@ -35,15 +37,15 @@ pub enum TagSets<D: Disk> {
 /// The series of a tag set.
 #[derive(Default)]
 pub struct Listed {
-    /// `None`: too many.
+    /// `None` if there are too many series to hold in memory.
     series: Option<Vec<FoundSeries>>,
-    /// Counted against the budget.
+    /// Bytes reserved from the budget.
     bytes: u64,
 }
 
-/// The series of the tag set whose turn it is.
+/// The series of the current tag set.
 pub enum Members<D: Disk> {
-    /// `counts`: they are met for the first time.
+    /// `counts_toward_limit` is true if the series have not yet been counted against the series limit.
     Stream {
         stream: SeriesStream<D>,
         counts: bool,
@@ -51,7 +53,7 @@ pub enum Members<D: Disk> {
     List(VecDeque<FoundSeries>),
 }
 
-/// A tag set, its members, and the bytes they count for.
+/// A tag set, its series, and the bytes reserved for them.
 pub type TagSet<D> = (ScanGroup, Members<D>, u64);
 
 impl<D: Disk> TagSets<D> {
@@ -95,7 +97,7 @@ impl<D: Disk> TagSets<D> {
         }
     }
 
-    /// The tag sets behind `after`, as far as there is room for them.
+    /// Collects as many of the tag sets after `after` as fit in memory.
     async fn resolve(
         sources: &Sources<D>,
         request: &ScanRequest,
@@ -129,7 +131,8 @@ impl<D: Disk> TagSets<D> {
     }
 }
 
-/// What is known of the blocks of listed series, as far as there is room for it; blocks of others are looked up again.
+/// Limits the memory used for the block indexes of listed series. Indexes that do not fit are looked up again
+/// later.
 pub struct BlockKeeping {
     left: u64,
 }
@@ -139,7 +142,7 @@ impl BlockKeeping {
         Self { left: budget.free() / BLOCKS_SHARE }
     }
 
-    /// Has the next series that is listed let go of its blocks where there is no room.
+    /// Accounts for the block indexes of a series, or drops them if they do not fit.
     pub fn pass(&mut self, found: &mut FoundSeries) {
         match self.left.checked_sub(found.blocks_bytes() as u64) {
             Some(left) => self.left = left,
@@ -148,11 +151,11 @@ impl BlockKeeping {
     }
 }
 
-/// What a scan is going to read of its series.
+/// Predicts which blocks of each series the scan will read.
 fn reads(request: &ScanRequest) -> Reads {
     let towards = |newest| if newest { Reads::Newest } else { Reads::Oldest };
     match &request.output {
-        // A condition may pass over any number of blocks.
+        // A row filter can skip any number of blocks, so the limit helps only without one.
         ScanOutput::Rows { limit: 1..=TOP_ROWS_MAX, .. } if request.rows.is_none() => {
             towards(request.descending)
         }
@@ -167,7 +170,7 @@ fn reads(request: &ScanRequest) -> Reads {
     }
 }
 
-/// Fails when a scan has met more series than it may.
+/// Returns `Error::Limit` if a scan has found more than `max` series. A `max` of 0 means no limit.
 pub fn check_series(found: u64, max: u64) -> Result<()> {
     if max > 0 && found > max {
         return Err(Error::Limit { name: "max-select-series".into(), wanted: found, max });
@@ -175,7 +178,7 @@ pub fn check_series(found: u64, max: u64) -> Result<()> {
     Ok(())
 }
 
-/// What finds the series of a tag set again.
+/// Returns a filter that selects the series of one tag set.
 pub fn filter_of(request: &ScanRequest, group: &ScanGroup) -> Option<TagFilter> {
     if request.dimensions.is_empty() {
         return request.series.clone();
@@ -186,18 +189,18 @@ pub fn filter_of(request: &ScanRequest, group: &ScanGroup) -> Option<TagFilter> 
     Some(TagFilter::And(request.series.iter().cloned().chain(tags).collect()))
 }
 
-/// Tag sets while they are being listed.
+/// Collects series by tag set, within a memory limit.
 #[derive(Default)]
 struct Lists {
     sets: BTreeMap<Vec<Vec<u8>>, Listed>,
     descending: bool,
     bytes: u64,
-    /// Those that come after the last one were let go of.
+    /// True if tag sets after the last one were evicted.
     is_cut: bool,
 }
 
 impl Lists {
-    /// In the order of the scan.
+    /// Returns whether `values` follows `other` in scan order.
     fn comes_after(&self, values: &Vec<Vec<u8>>, other: &Vec<Vec<u8>>) -> bool {
         if self.descending { values < other } else { values > other }
     }
@@ -223,7 +226,7 @@ impl Lists {
             self.sets.insert(values.clone(), Listed { series: Some(Vec::new()), bytes: 0 });
         }
         while self.bytes + wanted > bytes_max && self.let_go(budget) {}
-        // It may have been let go of itself.
+        // This tag set may itself have been evicted.
         let Some(set) = self.sets.get_mut(&values) else { return Ok(()) };
         if let Some(list) = &mut set.series {
             budget.take(wanted)?;
@@ -234,7 +237,8 @@ impl Lists {
         Ok(())
     }
 
-    /// Lets go of the last tag set, or of the list of the only one; `false` when there is none.
+    /// Evicts the last tag set or, if there is only one, its series list. Returns false if there is nothing
+    /// to evict.
     fn let_go(&mut self, budget: &Budget) -> bool {
         let freed = if self.sets.len() > 1 {
             self.is_cut = true;

@@ -1,4 +1,4 @@
-//! Scans over random data in several shards, files and caches, against a plain map and plain loops.
+//! Compares scans of random data in several shards, files and caches with a simple reference model.
 
 mod ahead;
 mod partials;
@@ -25,7 +25,7 @@ use crate::scan::request::ShardRef;
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
-/// One written row: series number, time, and which of the fields with which seed.
+/// One written row: a series index, a timestamp, and a seed for each field that is present.
 #[derive(Debug, Clone)]
 struct Write {
     series: usize,
@@ -35,11 +35,11 @@ struct Write {
     text: Option<u8>,
 }
 
-/// field → value, by (time, series key).
+/// Maps series key → timestamp → field → value.
 type Model = BTreeMap<Vec<u8>, BTreeMap<i64, BTreeMap<&'static str, Value>>>;
 
 const SERIES: usize = 6;
-/// Times below this are in the first shard, the others in the second.
+/// Timestamps below this belong to the first shard, and all others to the second.
 const SHARD_SPLIT: i64 = 60;
 
 fn key(series: usize) -> Vec<u8> {
@@ -88,13 +88,13 @@ fn write_strategy() -> impl Strategy<Value = Write> {
         .prop_map(|(series, time, (float, integer, text))| Write { series, time, float, integer, text })
 }
 
-/// What happens to the shards, in order.
+/// An operation on the shards.
 #[derive(Debug, Clone)]
 enum Step {
     Write(Write),
-    /// All that is in the cache goes into a file.
+    /// Writes the cache to a file.
     Snapshot,
-    /// The same, and then rows of the series with this number modulo 3 are deleted: masked in the files.
+    /// Takes a snapshot, then masks the rows in this time range of all series with this index modulo 3.
     Delete(usize, TimeRange),
 }
 
@@ -132,7 +132,7 @@ fn model_of(steps: &[Step]) -> Model {
     model
 }
 
-/// Rows of a block in the files of most tests: few, so that series have many blocks.
+/// Rows per block in most tests. The value is small so that series have many blocks.
 const BLOCK_ROWS: usize = 5;
 
 async fn file_of(
@@ -165,20 +165,20 @@ async fn file_of(
     Some(TsmReader::open(disk, path, BlockCache::new(1 << 20)).await.expect("opens"))
 }
 
-/// The shards after these steps.
+/// Builds the shards that result from these steps.
 async fn shards_of(steps: &[Step]) -> Vec<ShardSources<SimDisk>> {
     shards_of_blocks(steps, BLOCK_ROWS).await
 }
 
-/// As [`shards_of`], with blocks of so many rows in the files.
+/// Builds the shards that result from these steps, with `block_rows` rows per file block.
 async fn shards_of_blocks(steps: &[Step], block_rows: usize) -> Vec<ShardSources<SimDisk>> {
     let disk = SimDisk::new(1);
-    disk.create_dir_all("data").await.expect("a folder");
+    disk.create_dir_all("data").await.expect("directory is created");
     let mut shards = Vec::new();
     for (number, part) in [0..SHARD_SPLIT, SHARD_SPLIT..i64::MAX].into_iter().enumerate() {
         let mut cached: Vec<Write> = Vec::new();
         let mut files: Vec<TsmReader<SimDisk>> = Vec::new();
-        // Deletes: series, time, and how many files they mask.
+        // Each delete has a series, a time range, and the number of files that it masks.
         let mut deletes: Vec<(usize, TimeRange, usize)> = Vec::new();
         for step in steps {
             if let Step::Write(write) = step {
@@ -253,15 +253,15 @@ async fn run(views: Vec<ShardSources<SimDisk>>, request: ScanRequest) -> Result<
     Ok(chunks)
 }
 
-/// A row of an answer: (time, series key, values).
+/// A result row: (time, series key, values).
 type Row = (i64, Vec<u8>, Vec<Option<Value>>);
 
-/// Rows per tag set, in the order they came.
+/// Groups result rows by tag set, preserving their order.
 fn rows_of(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
     let mut all: Vec<(Vec<Vec<u8>>, Vec<Row>)> = Vec::new();
     for chunk in chunks {
         let ScanChunk::Rows { group, times, columns: got, series, series_keys } = chunk else {
-            panic!("rows were asked for");
+            panic!("expected a row chunk");
         };
         assert!(!times.is_empty() && got.len() == columns && series.len() == times.len());
         assert!(got.iter().all(|column| column.len() == times.len()));
@@ -277,7 +277,7 @@ fn rows_of(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<Row>)
     all
 }
 
-/// Which random condition a case has; evaluated by hand in [`passes`].
+/// Returns the row filter with this number. [`passes`] is its reference implementation.
 fn condition(number: u8) -> Option<Expr> {
     let compare = |left: Expr, op, right: Value| Expr::Binary {
         op,
@@ -334,7 +334,7 @@ impl Case {
         }
     }
 
-    /// The rows that pass, with all their fields, per tag set, in order.
+    /// Returns the matching rows with all their fields, grouped by tag set, in scan order.
     fn expected(&self) -> Expected {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, rows) in model_of(&self.steps) {
@@ -362,7 +362,7 @@ impl Case {
     }
 }
 
-/// Tag sets in order, each with its rows: time, series key, fields.
+/// Tag sets in order, each with its rows: (time, series key, fields).
 type Expected = Vec<(Vec<Vec<u8>>, Vec<(i64, Vec<u8>, BTreeMap<&'static str, Value>)>)>;
 
 fn case_strategy() -> impl Strategy<Value = Case> {
@@ -394,7 +394,7 @@ fn check_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
     assert_eq!(rows_of(&chunks, 5), want);
 }
 
-/// What a scan of rows has to answer without a limit.
+/// Returns the expected result of a row scan without a limit.
 fn all_rows(case: &Case) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
     let mut want = Vec::new();
     for (values, rows) in case.expected() {
@@ -426,7 +426,7 @@ proptest! {
 
 }
 
-/// Nearly every time of two series, in files.
+/// Generates two series with rows at almost every timestamp, stored in files.
 fn dense_strategy() -> impl Strategy<Value = Vec<Step>> {
     let row = prop::option::weighted(0.95, any::<(Option<i8>, Option<i8>, Option<u8>)>());
     (prop::collection::vec(row, 240), any::<bool>()).prop_map(|(rows, is_full)| {
@@ -471,7 +471,7 @@ fn a_scan_beyond_its_budget_is_refused_and_gives_everything_back() {
 
     let views = block_on(shards_of(&plain_writes(100)));
     let scan = block_on(Scan::over(views, request(ScanOutput::Rows { limit: 0, ahead: false }), None));
-    let mut scan = scan.expect("a good request");
+    let mut scan = scan.expect("valid request");
     while block_on(scan.next()).expect("within the budget").is_some() {}
     assert_eq!(scan.held_bytes(), 0);
 }
@@ -483,12 +483,12 @@ fn a_merge_counts_the_rows_it_holds() {
         rows_and_peak(&request, &block_on(shards_of(&plain_writes(rows)))).1
     };
     for ahead in [false, true] {
-        // Six series of a row each, and with many more: a time of eight bytes and a float at least.
+        // Compared with one row per series, each extra row needs at least an 8-byte timestamp and a float.
         assert!(peak(200, ahead) >= peak(6, ahead) + 16 * 190, "{} {}", peak(200, ahead), peak(6, ahead));
     }
 }
 
-/// A shard of so many series of a tag `host`, with rows at times 0, 1, 2…, in its cache.
+/// Builds a shard whose cache has `series` series, distinguished by `host`, with rows at times `0..rows`.
 async fn shard_of_many(series: u32, rows: i64) -> Vec<ShardSources<SimDisk>> {
     let disk = SimDisk::new(1);
     let shard = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
@@ -508,12 +508,12 @@ async fn shard_of_many(series: u32, rows: i64) -> Vec<ShardSources<SimDisk>> {
     vec![ShardSources { files: Vec::new(), cache }]
 }
 
-/// The rows of a scan, and the most bytes it held.
+/// Runs a scan and returns its rows and peak memory usage.
 fn rows_and_peak(
     request: &ScanRequest,
     views: &[ShardSources<SimDisk>],
 ) -> (Vec<(Vec<Vec<u8>>, Vec<Row>)>, u64) {
-    let mut scan = block_on(Scan::over(views.to_vec(), request.clone(), None)).expect("a good request");
+    let mut scan = block_on(Scan::over(views.to_vec(), request.clone(), None)).expect("valid request");
     let mut chunks = Vec::new();
     while let Some(chunk) = block_on(scan.next()).expect("within the budget") {
         chunks.push(chunk);
@@ -532,9 +532,9 @@ fn all_rows_of_more_series_than_memory_holds_come_in_order_within_the_budget() {
         let (all, unbounded) = rows_and_peak(&roomy, &views);
         assert_eq!(all.iter().map(|(_, rows)| rows.len()).sum::<usize>(), 12_000);
         let small = ScanRequest { budget_bytes: 100_000, ..roomy };
-        assert!(unbounded > 3 * small.budget_bytes, "{unbounded} bytes are no strain");
+        assert!(unbounded > 3 * small.budget_bytes, "a peak of {unbounded} bytes does not stress the budget");
         let (bounded, peak) = rows_and_peak(&small, &views);
-        assert!(bounded == all, "the same rows in the same order");
+        assert!(bounded == all, "the budget must not affect the rows or their order");
         assert!(peak <= small.budget_bytes);
     }
 }
@@ -563,7 +563,7 @@ fn the_newest_rows_of_a_cached_series_are_told_apart_when_there_are_many() {
         for cache in shards_of(&plain_writes(300)).await.into_iter().map(|shard| shard.cache) {
             for &position in cache.sorted(&Pace::new()).await.iter() {
                 let rows = cache.read(position, Part::ALL, &Pace::new()).await;
-                let rows = rows.expect("a series of the cache");
+                let rows = rows.expect("series is in the cache");
                 let fields: Vec<Vec<u8>> = rows.fields.iter().map(|field| field.name.clone()).collect();
                 let Some(newest) = cache.newest(position, TimeRange::ALL, &fields, usize::MAX) else {
                     assert!(rows.len() <= 16);
@@ -571,7 +571,7 @@ fn the_newest_rows_of_a_cached_series_are_told_apart_when_there_are_many() {
                 };
                 let split = rows.len() - newest.rows.len();
                 assert_eq!(newest.rows, rows.part(split, rows.len()));
-                assert!(newest.rows.len() <= 4, "a few of them");
+                assert!(newest.rows.len() <= 4, "only a few rows are copied");
                 let older = newest.older;
                 assert!(older.time_min <= rows.times[0] && rows.times[split - 1] <= older.time_max);
                 assert!(older.time_max < rows.times[split]);
@@ -588,7 +588,7 @@ fn the_first_rows_of_a_cached_series_can_be_read_alone_when_there_are_many() {
         let (pace, mut alone) = (Pace::new(), 0);
         for cache in shards_of(&plain_writes(1_500)).await.into_iter().map(|shard| shard.cache) {
             for &position in cache.sorted(&pace).await.iter() {
-                let all = cache.read(position, Part::ALL, &pace).await.expect("a series of the cache");
+                let all = cache.read(position, Part::ALL, &pace).await.expect("series is in the cache");
                 for start in [0, all.len() / 2] {
                     let time = TimeRange::new(all.times[start], i64::MAX);
                     let Some(until) = cache.time_of_first(position, time, 3) else {
@@ -629,7 +629,7 @@ fn the_catalogue_lists_what_is_not_deleted() {
         let value = |host: &&str| (b"m".to_vec(), b"host".to_vec(), host.as_bytes().to_vec());
         CatalogReply::TagValues(hosts.iter().map(value).collect())
     };
-    // The same rows in caches, in files, and in files of which one host is deleted.
+    // The same rows in caches, in files, and in files with one host deleted.
     let cached = plain_writes(100);
     let filed = [cached.clone(), vec![Step::Snapshot]].concat();
     let deleted = [cached.clone(), vec![Step::Delete(1, TimeRange::ALL)]].concat();
@@ -640,7 +640,7 @@ fn the_catalogue_lists_what_is_not_deleted() {
         assert_eq!(ask(steps, hosts.clone(), None), values(&["h0", "h1", "h2"]));
         let rack = TagFilter::Equal { name: b"rack".to_vec(), value: Vec::new() };
         assert_eq!(ask(steps, hosts.clone(), Some(rack)), values(&["h2"]));
-        // The measurement stands as a tag.
+        // The measurement name is available as the pseudo-tag `_name`.
         let equal = |value: &str| TagFilter::Equal { name: b"_name".to_vec(), value: value.into() };
         let unequal = |value: &str| TagFilter::NotEqual { name: b"_name".to_vec(), value: value.into() };
         let like = |pattern: &str| TagFilter::Matches { name: b"_name".to_vec(), pattern: pattern.into() };
@@ -663,7 +663,7 @@ fn the_catalogue_lists_what_is_not_deleted() {
             (TagFilter::Or(vec![equal("n"), equal("m")]), series),
         ] {
             let CatalogReply::Series(keys) = ask(steps, CatalogKind::Series, Some(filter.clone())) else {
-                panic!("series were asked for")
+                panic!("expected a series reply")
             };
             assert_eq!(keys.len(), wanted, "{filter:?}");
         }
@@ -683,7 +683,7 @@ fn the_catalogue_lists_what_is_not_deleted() {
     let nothing = [cached, all].concat();
     assert_eq!(ask(&nothing, CatalogKind::Measurements, None), CatalogReply::Measurements(Vec::new()));
     let CatalogReply::Cost(cost) = ask(&filed, CatalogKind::Cost, None) else {
-        panic!("a cost was asked for")
+        panic!("expected a cost reply")
     };
     assert_eq!((cost.shards, cost.series, cost.files), (2, 6, 2));
     assert!(cost.blocks >= 20 && cost.cached_values == 0);

@@ -1,8 +1,8 @@
-//! Windows over sorted times: which rows of a chunk fall into the same `GROUP BY time` window.
+//! Splits sorted timestamps into `GROUP BY time` windows.
 //!
-//! Times ascend, so a window's rows are one run; its end is found by galloping, and a run that follows its
-//! predecessor's window directly costs no division. Starts before the least `i64` are shown as that (see
-//! [`Window::start_of`]); the arithmetic here never overflows.
+//! Timestamps ascend, so the rows of a window form one run, whose end is found by galloping search. No
+//! division is needed when a window directly follows the previous one. Window starts below `i64::MIN` are
+//! clamped to it (see [`Window::start_of`]), and the arithmetic never overflows.
 
 use std::ops::Range;
 
@@ -11,23 +11,24 @@ use crate::model::Window;
 /// The rows of one window within a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
-    /// The window's start; without windows the start given to [`runs`].
+    /// The window's start time. Without windows, this is the `range_start` passed to [`runs`].
     pub start: i64,
     pub rows: Range<usize>,
 }
 
-/// The runs of ascending `times`, in order. Without windows all rows are one run that starts at `unwindowed`.
+/// Splits ascending `times` into one run per window. Without windows, all rows form one run that starts at
+/// `range_start`.
 pub fn runs(window: Option<Window>, unwindowed: i64, times: &[i64]) -> Runs<'_> {
     Runs { window, unwindowed, times, at: 0, next: None }
 }
 
-/// See [`runs`].
+/// The iterator returned by [`runs`].
 pub struct Runs<'a> {
     window: Option<Window>,
     unwindowed: i64,
     times: &'a [i64],
     at: usize,
-    /// Where the window before ended, which is where the next one starts when no window is empty.
+    /// The end of the previous window. The next run starts there unless that window is empty.
     next: Option<i64>,
 }
 
@@ -55,7 +56,7 @@ impl Iterator for Runs<'_> {
     }
 }
 
-/// Start and end of the window that holds `time`; no end when it lies beyond the greatest `i64`.
+/// Returns the start and end of the window that contains `time`. The end is `None` if it exceeds `i64::MAX`.
 pub fn bounds_of(window: Window, time: i64) -> (i64, Option<i64>) {
     let fast = time
         .checked_sub(window.offset)
@@ -70,14 +71,15 @@ pub fn bounds_of(window: Window, time: i64) -> (i64, Option<i64>) {
     (start.max(i128::from(i64::MIN)) as i64, i64::try_from(end).ok())
 }
 
-/// The start of the window that holds both `first` and `last`, if one does; always without windows.
+/// Returns the start of the window that contains both `first` and `last`, if there is one. Without windows,
+/// returns `range_start`.
 pub fn start_of_both(window: Option<Window>, unwindowed: i64, first: i64, last: i64) -> Option<i64> {
     let Some(window) = window else { return Some(unwindowed) };
     let (start, end) = bounds_of(window, first);
     end.is_none_or(|end| last < end).then_some(start)
 }
 
-/// How many of the ascending `times` are below `end`; the first is.
+/// Counts the ascending `times` that are less than `end`. The first one must be.
 fn count_below(times: &[i64], end: i64) -> usize {
     if times.last().is_some_and(|last| *last < end) {
         return times.len();

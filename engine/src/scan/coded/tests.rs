@@ -1,4 +1,5 @@
-//! What was written is what is read, for any values; any other bytes are refused or mean something that fits together.
+//! Checks that all values round-trip, and that corrupt input is either rejected or decodes to a consistent
+//! value.
 
 use proptest::prelude::*;
 
@@ -15,7 +16,7 @@ fn field_type() -> impl Strategy<Value = FieldType> {
     (0u8..5).prop_map(|byte| FieldType::from_byte(byte).expect("a type"))
 }
 
-/// No NaN: it differs from itself.
+/// Excludes NaN, which is not equal to itself.
 fn value() -> impl Strategy<Value = Value> {
     prop_oneof![
         (-1e300f64..1e300).prop_map(Value::Float),
@@ -160,7 +161,7 @@ fn comes_back<T: Coded + PartialEq + std::fmt::Debug>(value: &T) {
     let bytes = bytes_of(value);
     assert_eq!(whole::<T>(&bytes).as_ref(), Ok(value));
     for end in 0..bytes.len().min(64) {
-        assert!(whole::<T>(&bytes[..end]).is_err(), "cut at {end}");
+        assert!(whole::<T>(&bytes[..end]).is_err(), "truncated at {end}");
     }
 }
 
@@ -175,7 +176,6 @@ proptest! {
         comes_back(&request);
     }
 
-    /// Bytes of a chunk with some changed: refused, or again a chunk whose parts fit together.
     #[test]
     fn altered_chunks_fit_together_or_are_refused(
         chunk in prop_oneof![rows_chunk(), partials_chunk()],
@@ -192,7 +192,7 @@ proptest! {
     }
 }
 
-/// What merges do with a chunk: every row of every column.
+/// Accesses every row of every column, as a merge would.
 fn look_at_everything(chunk: &ScanChunk) {
     let each = |column: &Column, rows: usize| {
         let present = column.present.as_ref().map_or(rows, |bits| bits.count());
@@ -279,11 +279,11 @@ fn texts_beyond_their_bytes_and_expressions_without_end_are_refused() {
     for ends in [vec![2, 1], vec![1, 3]] {
         assert!(whole::<Column>(&bytes_of(&texts(ends))).is_err());
     }
-    // Each `MATCHES` holds another one.
+    // Each byte starts another nested `Expr::Matches`.
     assert_eq!(whole::<Expr>(&[5; 100_000]), Err(Malformed("expression too deep")));
     assert!(
         whole::<Column>(&[0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f, 0]).is_err(),
-        "rows without end"
+        "a row count larger than the input must be rejected"
     );
 }
 

@@ -1,7 +1,7 @@
-//! The math functions of InfluxQL over columns.
+//! Vectorized InfluxQL math functions.
 //!
-//! `abs`, `floor`, `ceil` and `round` keep their argument's type; all others give floats. Arguments that are no numbers
-//! make the result absent.
+//! `abs`, `floor`, `ceil` and `round` preserve their argument's type; all other functions return floats. A
+//! non-numeric argument makes the result absent.
 
 use std::borrow::Cow;
 
@@ -85,7 +85,7 @@ pub(super) fn call(function: Function, arguments: Vec<Operand<'_>>, rows: usize)
 }
 
 fn of_one(function: Function, argument: Operand<'_>, rows: usize) -> Operand<'_> {
-    // Whole numbers are their own floor; only their sign can change.
+    // Rounding leaves integers unchanged, so only `abs` has any effect on them.
     if function.keeps_type() {
         match argument {
             Operand::Integer(values, present) if function == Function::Abs => {

@@ -1,6 +1,7 @@
-//! Operations over whole columns: what [`super::Node`] evaluates to, and the binary operators.
+//! Vectorized binary operators, and the operands that a [`super::Node`] evaluates to.
 //!
-//! An operand is a constant, a column, or absent throughout. Each pair of types gets one plain loop over slices.
+//! An operand is a constant, a column, or absent in every row. Each pair of types uses one simple loop over
+//! slices.
 
 use std::borrow::Cow;
 
@@ -20,10 +21,10 @@ pub(super) enum Operand<'a> {
     String(&'a StringColumn, Presence<'a>),
 }
 
-/// Rows that have a value; `None`: all.
+/// The rows that have a value. `None` means all rows.
 type Presence<'a> = Option<Cow<'a, Bitmap>>;
 
-/// Which rows are true.
+/// The result of a condition, either for all rows or per row.
 pub(super) enum Truth {
     Constant(bool),
     Rows(Vec<bool>),
@@ -68,7 +69,7 @@ impl<'a> Operand<'a> {
         }
     }
 
-    /// As floats; `None` for what is no number.
+    /// Converts the values to floats. Returns `None` if the operand is not numeric.
     pub fn floats(&self) -> Option<Side<'_, f64>> {
         Some(match self {
             Self::Constant(value) => Side::One(match value.as_ref() {
@@ -95,7 +96,7 @@ impl<'a> Operand<'a> {
         })
     }
 
-    /// Unsigned values; integers wrap, as in mixed arithmetic.
+    /// Converts the values to unsigned integers. Negative values wrap, as in mixed arithmetic.
     fn unsigned(&self) -> Option<Side<'_, u64>> {
         Some(match self {
             Self::Constant(value) => Side::One(match value.as_ref() {
@@ -109,7 +110,7 @@ impl<'a> Operand<'a> {
         })
     }
 
-    /// Integers and unsigned values in a type that holds both.
+    /// Widens signed or unsigned integers to `i128`, which can represent both.
     fn wide(&self) -> Option<Side<'_, i128>> {
         Some(match self {
             Self::Constant(value) => Side::One(match value.as_ref() {
@@ -145,7 +146,7 @@ impl<'a> Operand<'a> {
         }
     }
 
-    /// As a condition: what is no boolean, or absent, is false.
+    /// Interprets the operand as a condition. Absent and non-boolean values are false.
     pub fn truth(self) -> Truth {
         match self {
             Self::Constant(value) => Truth::Constant(matches!(value.as_ref(), Value::Boolean(true))),
@@ -180,13 +181,13 @@ impl<'a> Operand<'a> {
     }
 }
 
-/// One side of an operation.
+/// One operand of a binary operation: a scalar, or one value per row.
 pub(super) enum Side<'a, T: Copy> {
     One(T),
     Many(Cow<'a, [T]>),
 }
 
-/// Applies `each` row by row; constants are not spread out.
+/// Applies `each` to every row, without expanding scalars to vectors.
 #[inline]
 pub(super) fn map2<A: Copy, B: Copy, R: Clone>(
     left: &Side<'_, A>,
@@ -202,7 +203,7 @@ pub(super) fn map2<A: Copy, B: Copy, R: Clone>(
     }
 }
 
-/// Rows in which both have a value.
+/// Returns the rows in which both operands have a value.
 pub(super) fn both<'a>(left: &Operand<'_>, right: &Operand<'_>) -> Presence<'a> {
     match (left.presence(), right.presence()) {
         (None, None) => None,
@@ -264,7 +265,7 @@ fn logical<'a>(op: BinaryOp, left: Truth, right: Truth) -> Operand<'a> {
     Operand::Boolean(Cow::Owned(values), None)
 }
 
-/// Per row whether the comparison holds, absent rows not looked at; `None` for types that do not compare.
+/// Compares the operands row by row, ignoring presence. Returns `None` if the types are not comparable.
 fn compare(op: BinaryOp, left: &Operand<'_>, right: &Operand<'_>, rows: usize) -> Option<Vec<bool>> {
     use FieldType::*;
     Some(match (left.field_type()?, right.field_type()?) {
@@ -279,7 +280,7 @@ fn compare(op: BinaryOp, left: &Operand<'_>, right: &Operand<'_>, rows: usize) -
             BinaryOp::NotEqual => map2(&left.booleans()?, &right.booleans()?, rows, |a, b| a != b),
             _ => return None,
         },
-        // Strings are equal or not; InfluxDB knows no order of them.
+        // InfluxDB supports only equality tests on strings.
         (String, String) => match op {
             BinaryOp::Equal => (0..rows).map(|row| left.string_at(row) == right.string_at(row)).collect(),
             BinaryOp::NotEqual => (0..rows).map(|row| left.string_at(row) != right.string_at(row)).collect(),
@@ -306,7 +307,7 @@ fn ordered<T: Copy + PartialOrd>(
     }
 }
 
-/// The type of arithmetic on these types; `None` when there is none.
+/// Returns the result type of an arithmetic operation, or `None` if it is undefined for these types.
 pub(super) fn type_of_arithmetic(
     op: BinaryOp,
     left: FieldType,
@@ -417,7 +418,7 @@ fn unsigned_arithmetic(
     })
 }
 
-/// Whether each string matches; what is absent or no string does not, negated or not.
+/// Matches each string against `pattern`. Absent and non-string values are false, even if `negated`.
 pub(super) fn matches<'a>(
     left: Operand<'a>,
     pattern: &regex::bytes::Regex,

@@ -30,7 +30,8 @@ fn call(name: &str, arguments: Vec<Expr>) -> Expr {
     Expr::Call { name: name.into(), arguments }
 }
 
-/// Four rows: f float, i integer, u unsigned, b boolean, s string; each absent in some row.
+/// Returns a four-row test column: f (float), i (integer), u (unsigned), b (boolean) or s (string). Each is
+/// absent in one row.
 fn column(name: &[u8]) -> Option<Column> {
     use Value::*;
     let text = |text: &str| Some(String(text.into()));
@@ -51,7 +52,7 @@ fn column(name: &[u8]) -> Option<Column> {
 const TIMES: [i64; 4] = [10, 20, 30, 40];
 
 fn specialised(expr: &Expr) -> (SeriesProgram, Vec<Option<Column>>, Program) {
-    let program = Program::compile(expr, Division::Integer).expect("a good expression");
+    let program = Program::compile(expr, Division::Integer).expect("valid expression");
     let key = SeriesKey::build(b"m", &[(b"host", b"a b"), (b"zone", b"eu")]).0;
     let columns = program.fields().iter().map(|name| column(name)).collect();
     (program.for_series(&|name| series_key::tag_value(&key, name)), columns, program)
@@ -92,7 +93,7 @@ fn comparisons_follow_the_types() {
     selects(binary(field("s"), Equal, text("x")), [T, F, F, F]);
     selects(binary(field("s"), NotEqual, text("x")), [F, T, T, F]);
     selects(binary(Expr::Time, GreaterEqual, integer(30)), [F, F, T, T]);
-    // Unlike types, and fields that are not there, compare as false: `!=` too.
+    // Comparisons of incompatible types or missing fields are false, even for `!=`.
     selects(binary(field("f"), NotEqual, text("x")), [F, F, F, F]);
     selects(binary(field("s"), Equal, field("f")), [F, F, F, F]);
     selects(binary(field("s"), Less, text("z")), [F, F, F, F]);
@@ -160,7 +161,7 @@ fn arithmetic_follows_the_types_and_never_fails() {
 #[test]
 fn division_of_integers_in_a_select_list_is_a_float() {
     let expr = binary(field("i"), BinaryOp::Divide, integer(2));
-    let program = Program::compile(&expr, Division::Float).expect("a good expression");
+    let program = Program::compile(&expr, Division::Float).expect("valid expression");
     let column = column(b"i");
     let got = program.for_series(&|_| None).evaluate(&TIMES, &[column.as_ref()]);
     assert_eq!(got.get(0), Some(Value::Float(2.5)));
@@ -187,7 +188,7 @@ fn math_functions_work_on_numbers() {
 #[test]
 fn what_depends_on_tags_alone_is_decided_per_series() {
     let verdict = |expr: Expr| {
-        let program = Program::compile(&expr, Division::Integer).expect("a good expression");
+        let program = Program::compile(&expr, Division::Integer).expect("valid expression");
         program.verdict(&|name| (name == b"host").then_some(Cow::Borrowed(b"a".as_slice())))
     };
     let is = |name: &str, value: &str| binary(tag(name), BinaryOp::Equal, text(value));
@@ -196,16 +197,15 @@ fn what_depends_on_tags_alone_is_decided_per_series() {
     assert!(matches!(verdict(binary(is("host", "b"), BinaryOp::And, high())), Verdict::None));
     assert!(matches!(verdict(binary(is("host", "a"), BinaryOp::Or, high())), Verdict::All));
     let Verdict::Rows(rows) = verdict(binary(is("host", "a"), BinaryOp::And, high())) else {
-        panic!("the rows decide");
+        panic!("expected a per-row condition");
     };
-    assert!(matches!(rows.root, Node::Binary { op: BinaryOp::Greater, .. }), "the tag part is gone");
+    assert!(matches!(rows.root, Node::Binary { op: BinaryOp::Greater, .. }), "the tag test is folded away");
     assert!(rows.may_pass(&|_| Some((0.0, 3.0))));
     assert!(!rows.may_pass(&|_| Some((0.0, 2.0))));
     assert!(rows.may_pass(&|_| None));
 }
 
 proptest! {
-    /// Ruling a block out by its bounds never loses a row that passes.
     #[test]
     fn bounds_never_rule_out_a_row_that_passes(
         values in prop::collection::vec(-5i64..5, 1..20),
@@ -216,11 +216,13 @@ proptest! {
         ]),
         swapped: bool,
     ) {
-        let (left, right) = if swapped { (integer(literal), field("v")) } else { (field("v"), integer(literal)) };
-        let program = Program::compile(&binary(left, op, right), Division::Integer).expect("good").for_series(&|_| None);
+        let (left, right) =
+            if swapped { (integer(literal), field("v")) } else { (field("v"), integer(literal)) };
+        let program = Program::compile(&binary(left, op, right), Division::Integer);
+        let program = program.expect("valid expression").for_series(&|_| None);
         let times: Vec<i64> = (0..values.len() as i64).collect();
-        let least = *values.iter().min().expect("some") as f64;
-        let greatest = *values.iter().max().expect("some") as f64;
+        let least = *values.iter().min().expect("values is not empty") as f64;
+        let greatest = *values.iter().max().expect("values is not empty") as f64;
         let column = Column { data: ColumnData::Integer(values), present: None };
         let passed = program.select(&times, &[Some(&column)]).count();
         prop_assert!(passed == 0 || program.may_pass(&|_| Some((least, greatest))));

@@ -20,10 +20,10 @@ fn column(field_type: FieldType, values: &[Option<Value>]) -> Column {
     column
 }
 
-/// Times and values of one series.
+/// The timestamps and values of one series.
 type Rows = Vec<(i64, Option<i64>)>;
 
-/// What the table must say of one window, by plain loops over all rows of all series.
+/// Computes the expected aggregates of one window with simple loops over all rows of all series.
 fn naive(series: &[Rows], window: Window, start: i64) -> Vec<Option<(i64, Value)>> {
     let mut there: Vec<(i64, i64)> = series
         .iter()
@@ -133,7 +133,7 @@ fn float_sums_of_long_windows_are_those_of_each_window_alone_bit_for_bit() {
         for (at, start) in windows.iter().enumerate() {
             let rows = (*start).max(0) as usize..((start + every) as usize).min(values.len());
             let sum = kernel::sum_floats(&values, None, rows).map(Value::Float);
-            assert_eq!(partials[0].values.get(at), sum, "windows of {every}, the one from {start}");
+            assert_eq!(partials[0].values.get(at), sum, "window length {every}, start {start}");
         }
         assert_eq!(windows.len(), times.chunk_by(|a, b| window.start_of(*a) == window.start_of(*b)).count());
     }

@@ -1,4 +1,4 @@
-//! The blocks of a series in a shard's cache: all its rows as one or several, or the few that are read first and all others.
+//! Presents the rows of a series in a shard's cache as blocks.
 
 use std::rc::Rc;
 
@@ -10,13 +10,13 @@ use crate::model::TimeRange;
 use crate::shard::CacheView;
 
 impl<D: Disk> Sources<D> {
-    /// What is read of a series in a cache.
+    /// Describes which part of a cached series to read.
     pub(super) fn part_of_cache<'a>(&self, time: TimeRange, wanted: &'a [Vec<u8>]) -> Part<'a> {
         Part { with_versions: self.has_versions, ..Part::of(time, Some(wanted)) }
     }
 
-    /// The rows of a series in a cache as one block, or where they would fill too much memory as several; or those of `first`,
-    /// and where all others lie.
+    /// Lists the cached rows of a series as one block, or as several if one would use too much memory. With a
+    /// `hint`, copies only the rows that are needed first and returns the time range of the rest.
     pub(super) async fn list_cached(
         &self,
         cache: &CacheView,
@@ -31,7 +31,7 @@ impl<D: Disk> Sources<D> {
             Block { time_min, time_max, rows, source, body }
         };
         let (newest, oldest) = match first {
-            // The newest are told apart without their versions.
+            // The shortcut to the newest rows ignores versions, so it cannot be used here.
             Some(First { descending: true, .. }) if self.has_versions => (None, None),
             Some(First { rows, descending: true }) => (cache.newest(position, time, wanted, rows), None),
             Some(First { rows, .. }) if !is_much(rows) => (None, cache.time_of_first(position, time, rows)),
@@ -58,7 +58,7 @@ impl<D: Disk> Sources<D> {
         let cells = rows.as_ref().map_or(0, |rows| rows.len() * (rows.fields.len() + 1));
         self.pace.spent(500 + 20 * cells as u64).await;
         let (blocks, older) = match rest {
-            // It is divided when it is its turn.
+            // The rest is too large for one block. It is split when the cursor reaches it.
             Some((time_min, time_max, rows)) if is_much(rows) => {
                 (Vec::new(), Some(TimeRange::new(time_min, time_max.saturating_add(1))))
             }

@@ -1,7 +1,8 @@
-//! Which series and fields still have values in files with tombstones.
+//! Determines which series and fields still have values in files with tombstones.
 //!
-//! A field's type is freed with its measurement's last series, and a type that is listed without values would
-//! hide those of a weaker type from queries. So a block is read if its bounds leave open whether anything remains.
+//! The result must be exact. Field types are released when a measurement loses its last series, and listing a
+//! type that has no values would hide values of a lower-precedence type from queries. A block is therefore
+//! read whenever its time bounds do not show whether any row remains.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +12,10 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{FieldType, Rows, TimeRange, versions};
 
-/// What tombstones leave of a block.
+/// The part of a block that remains after applying tombstones.
 enum Remaining {
     Nothing,
-    /// At least its first or its last row. The block was not read.
+    /// At least the first or last row remains. The block was not read.
     Edge,
     Rows(Rows),
 }
@@ -39,8 +40,8 @@ impl<D: Disk> Sources<D> {
         Ok(false)
     }
 
-    /// Adds the fields that a series still has in files with tombstones. A block whose first or last row remains
-    /// counts with all its fields.
+    /// Adds the fields that a series still has in files with tombstones. If a block's first or last row
+    /// remains, all of its fields are added.
     pub async fn fields_left(
         &self,
         series: &FoundSeries,

@@ -1,7 +1,7 @@
-//! The series of all sources as one stream in the order of their keys, each with where it occurs.
+//! Merges the series of all sources into one stream in key order, with each series' locations.
 //!
-//! Files that are known to have the same series of the measurement ([`KeySet`]) are *twins* of one that is walked for all
-//! of them.
+//! If several files are known to have the same series of the measurement (the same [`KeySet`]), only one of
+//! them is scanned. The others are its *mirrors*, whose positions are computed from the scanned file's.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter;
@@ -14,31 +14,31 @@ use crate::index::tag_filter::{TagMatcher, Work};
 use crate::model::series_key;
 use crate::tsm::{KeySet, KeySetWalk, SeriesCursor, SeriesEntry};
 
-/// See [`Sources::series`].
+/// A stream of series in key order, returned by [`Sources::series`].
 pub struct SeriesStream<D: Disk> {
     feeds: Vec<Feed<D>>,
-    /// By source: those that have the same series.
+    /// For each source, the files that have the same series.
     twins: Vec<Vec<Twin>>,
     matcher: TagMatcher,
-    /// What the matcher takes for a key.
+    /// The cost of matching one key.
     work: Work,
-    /// The next series of each source that has one, by key: sources mostly have the same series.
+    /// The next series of each source, grouped by key because sources usually have the same series.
     heads: BTreeMap<Vec<u8>, Vec<Found>>,
-    /// A buffer.
+    /// A reusable buffer.
     entry: SeriesEntry,
 }
 
-/// A file with the same series as the one that is walked for it.
+/// A file that has the same series as a scanned file, and so does not need to be scanned.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Twin {
     pub source: u32,
-    /// Positions of the first series: in it, and in the one that is walked.
+    /// The position of the measurement's first series in this file, and in the scanned file.
     pub first: u32,
     pub walked_first: u32,
 }
 
 impl Twin {
-    /// The series at a position of the one that is walked.
+    /// Translates a position in the scanned file to a location in this file.
     fn found(self, position: u32) -> Found {
         let position = self.first + (position - self.walked_first);
         let occurrence = Occurrence { source: self.source, position };
@@ -46,7 +46,7 @@ impl Twin {
     }
 }
 
-/// The series of one source still to come.
+/// The remaining series of one source.
 pub(super) enum Feed<D: Disk> {
     Cache {
         positions: Vec<SeriesPosition>,
@@ -55,14 +55,14 @@ pub(super) enum Feed<D: Disk> {
     /// All series of the measurement, streamed from the index pages.
     All {
         cursor: Box<SeriesCursor<D>>,
-        /// The bare measurement, while it is still to be looked for.
+        /// The key of the series without tags, until the cursor has checked for it.
         bare: Option<Vec<u8>>,
-        /// The measurement and a comma: how all other keys begin.
+        /// The measurement followed by a comma, which is the prefix of all other keys.
         prefix: Vec<u8>,
-        /// While it is not known which series the file has.
+        /// Computes the file's key set during the scan, if it is not known yet.
         walk: Option<Box<KeySetWalk>>,
     },
-    /// Series chosen from the postings; their keys are read some at a time.
+    /// Series selected through the postings. Their keys are read in batches.
     Chosen {
         positions: Vec<u32>,
         next: usize,
@@ -71,7 +71,7 @@ pub(super) enum Feed<D: Disk> {
     End,
 }
 
-/// Keys read at once for chosen positions: about the series of one index page.
+/// Number of keys read per batch for selected positions, roughly the series of one index page.
 const KEYS_AT_ONCE: usize = 128;
 
 impl<D: Disk> Feed<D> {
@@ -86,7 +86,7 @@ impl<D: Disk> Feed<D> {
 }
 
 impl<D: Disk> SeriesStream<D> {
-    /// Looks up the first series of every source.
+    /// Creates the stream and looks up the first series of every source.
     pub(super) async fn begin(
         sources: &Sources<D>,
         feeds: Vec<Feed<D>>,
@@ -114,7 +114,7 @@ impl<D: Disk> SeriesStream<D> {
         Ok(Some(FoundSeries { key, occurrences }))
     }
 
-    /// Puts the next series of a source among the heads.
+    /// Adds the next matching series of a source to `heads`.
     async fn advance(&mut self, sources: &Sources<D>, source: u32) -> Result<()> {
         let feed = &mut self.feeds[source as usize];
         let twins = &self.twins[source as usize];

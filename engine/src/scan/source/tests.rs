@@ -1,4 +1,4 @@
-//! Streams of series out of files that have the same ones, some of the same, and others.
+//! Tests series streams over files with identical, overlapping and disjoint sets of series.
 
 use futures_lite::future::{block_on, poll_once};
 use proptest::prelude::*;
@@ -12,7 +12,7 @@ use crate::tsm::{BlockCache, TsmWriter};
 
 const MEASUREMENTS: [&[u8]; 3] = [b"m", b"m!", b"n"];
 
-/// Series of a file, in order: the measurement's number, and the tag's value (0: no tags).
+/// Builds sorted, distinct keys from (measurement index, tag value) pairs. A tag value of 0 means no tags.
 fn keys_of(series: &[(usize, u8)]) -> Vec<Vec<u8>> {
     let mut keys: Vec<Vec<u8>> = series
         .iter()
@@ -41,7 +41,7 @@ async fn file_of(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource<Si
     FileSource { reader, masks: None, held: None }
 }
 
-/// Every series with what it has in each source.
+/// Returns every matching series with its value in each source.
 async fn found(
     sources: &Sources<SimDisk>,
     filter: Option<&TagFilter>,
@@ -66,7 +66,7 @@ async fn found(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// What is found does not depend on what is going to be read, nor on what was found before.
+    /// The result must not depend on the access pattern or on earlier scans.
     #[test]
     fn series_are_found_in_every_file_that_has_them(
         sets in prop::collection::vec(prop::collection::vec((0usize..3, 0u8..4), 1..8), 1..4),
@@ -76,7 +76,7 @@ proptest! {
         let filter = value.map(|value| TagFilter::Equal { name: b"t".to_vec(), value: vec![b'a' + value] });
         block_on(async {
             let disk = SimDisk::new(1);
-            disk.create_dir_all("data").await.expect("a folder");
+            disk.create_dir_all("data").await.expect("directory is created");
             let mut sources = Vec::new();
             let mut want = std::collections::BTreeMap::<Vec<u8>, Vec<(u32, Option<Value>)>>::new();
             for (number, set) in files.iter().enumerate() {
@@ -86,11 +86,11 @@ proptest! {
                     let measurement = crate::model::series_key::measurement_escaped(key);
                     measurement == b"m" && value.is_none_or(|value| tag.as_deref() == Some(&[b'a' + value]))
                 };
-                // Files without the measurement are no sources.
+                // Files without the measurement are not sources.
                 let has = keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
                 if has {
                     for key in keys.iter().filter(is_wanted) {
-                        let at = keys.iter().position(|other| other == key).expect("its own") as i64;
+                        let at = keys.iter().position(|other| other == key).expect("key exists") as i64;
                         let value = Some(Value::Integer(number as i64 * 100 + at));
                         want.entry(key.clone()).or_default().push((sources.len() as u32, value));
                     }
@@ -102,7 +102,7 @@ proptest! {
             let want: Vec<_> = want.into_iter().collect();
             for reads in [Reads::Newest, Reads::Newest, Reads::Oldest, Reads::Everything] {
                 prop_assert_eq!(&found(&sources, filter.as_ref(), reads).await, &want, "{:?}", reads);
-                // A walk without a filter learns which series there are.
+                // An unfiltered scan records each file's key set for the next iteration.
                 found(&sources, None, reads).await;
             }
             Ok(())
@@ -115,11 +115,11 @@ fn a_pattern_gives_way_between_any_two_values_and_keys_when_the_turn_is_over() {
     let disk = SimDisk::new(1);
     let keys = keys_of(&(0..100).map(|value| (0, value)).collect::<Vec<_>>());
     let sources = block_on(async {
-        disk.create_dir_all("data").await.expect("a folder");
+        disk.create_dir_all("data").await.expect("directory is created");
         let shard = ShardSources::of_files(vec![file_of(&disk, 1, &keys).await]);
         Sources::open(vec![shard], b"m", TimeRange::ALL).await.expect("opened")
     });
-    // All pass, so that the keys are walked after the values.
+    // All series match, so the keys are scanned after the tag values.
     let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".to_owned() };
     let pended = |is_over: fn() -> bool| {
         ask_whether_a_turn_is_over(is_over);
@@ -135,6 +135,9 @@ fn a_pattern_gives_way_between_any_two_values_and_keys_when_the_turn_is_over() {
         assert_eq!(found, keys.len());
         pended
     };
-    assert!(pended(|| true) >= 2 * keys.len() - 1, "one has no value");
+    assert!(
+        pended(|| true) >= 2 * keys.len() - 1,
+        "expected a yield per key and per tag value; one series has no tag"
+    );
     assert_eq!(pended(|| false), 0);
 }

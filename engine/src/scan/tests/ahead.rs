@@ -1,10 +1,11 @@
-//! Rows ahead: each in the place of the row before it in its series.
+//! Tests lookahead mode, in which each row is sent at the sort position of the previous row of its series.
 
 use super::*;
 
-/// Rows in the order they are sent ahead, each with the directed time of the one before it in its series.
+/// Reorders rows into lookahead order, and pairs each with the directed time of the previous row of its
+/// series.
 fn sent_ahead(rows: Vec<Row>, descending: bool) -> Vec<(Option<i64>, Row)> {
-    // Rows are in order: a position in it is the place of the row that follows in the same series.
+    // The rows are sorted, so a row's index is the sort position of the next row of the same series.
     let mut last: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     let mut placed: Vec<(Option<usize>, Vec<u8>, Row)> = Vec::new();
     for (at, row) in rows.iter().enumerate() {
@@ -26,7 +27,8 @@ fn check_rows_ahead(case: &Case, views: Vec<ShardSources<SimDisk>>) {
         assert_eq!(values, wanted_values);
         let all = sent_ahead(rows, case.descending);
         let followers = || all.iter().filter_map(|(before, _)| *before);
-        // With a limit it ends behind what follows the last of so many rows, and those of its time.
+        // With a limit, the output must include the successors of the first `limit` rows, and of any rows
+        // with the same timestamp as the last of those.
         let needed = match case.limit {
             0 => all.len(),
             limit => {
@@ -37,7 +39,7 @@ fn check_rows_ahead(case: &Case, views: Vec<ShardSources<SimDisk>>) {
         assert!(got.len() >= needed, "{} rows of {needed}", got.len());
         let sent: Vec<Row> = all.into_iter().map(|(_, row)| row).collect();
         assert_eq!(got[..needed], sent[..needed]);
-        // A series may go on for a while: what is read of it already.
+        // The scan may also return further rows that it had already buffered.
         assert!(got[needed..].iter().all(|row| sent[needed..].contains(row)));
     }
 }
@@ -52,9 +54,11 @@ proptest! {
         limit in prop::option::of(1u64..60),
         sparse in 1i64..9,
     ) {
-        // Long runs of one series, between rows of another at some of its times.
-        let is_kept = |step: &Step| !matches!(step, Step::Write(row) if row.series > 0 && row.time % sparse > 0);
-        case.steps.extend(dense.into_iter().flatten().filter(is_kept));
+        // Produce long runs of one series, interrupted by rows of another series at some of the same
+        // timestamps.
+        let is_included =
+            |step: &Step| !matches!(step, Step::Write(row) if row.series > 0 && row.time % sparse > 0);
+        case.steps.extend(dense.into_iter().flatten().filter(is_included));
         case.limit = limit.unwrap_or(case.limit);
         check_rows_ahead(&case, block_on(shards_of(&case.steps)));
     }
@@ -75,9 +79,10 @@ fn rows_ahead_end_behind_as_many_as_are_wanted() {
         let chunks = block_on(async { run(shards_of(&steps).await, request).await }).expect("in memory");
         rows_of(&chunks, 5).iter().map(|(_, rows)| rows.len()).collect::<Vec<_>>()
     };
-    assert_eq!(each(1), [2; 6], "of a single row's sake no block is read whole");
+    assert_eq!(each(1), [2; 6], "a whole block must not be read for a single row");
     assert_eq!(each(0), [100; 6]);
-    // The first row of each of six series, and one more for each that is wanted: no two share a time.
+    // Expect the first row of each of the six series, plus one row per requested row. All timestamps are
+    // distinct.
     for descending in [false, true] {
         assert_eq!(rows(1, descending), 7);
         assert!((9..=9 + BLOCK_ROWS).contains(&rows(3, descending)));

@@ -1,4 +1,4 @@
-//! Partials against plain loops, of rows and of blocks known by their statistics.
+//! Compares partial aggregates, from both rows and block statistics, with a simple reference implementation.
 
 use super::*;
 
@@ -11,13 +11,14 @@ const KINDS: [PartialKind; 6] = [
     PartialKind::Last,
 ];
 
-/// A partial by plain loops over the values of one window in any order: all floats here are exact.
+/// Computes a partial aggregate of one window with simple loops. Row order is irrelevant because all floats
+/// here are exact.
 fn naive_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, Value)> {
     let number = |value: &Value| match value {
         Value::Float(value) => *value,
         Value::Integer(value) => *value as f64,
         Value::String(text) => f64::from(text[0]),
-        _ => panic!("no such type here"),
+        _ => panic!("unexpected value type"),
     };
     let best = |less: &dyn Fn(&(i64, Value), &(i64, Value)) -> bool| {
         let mut best = rows.first()?;
@@ -51,7 +52,7 @@ fn check_partials(
     window: Option<Window>,
     kinds: &[PartialKind],
 ) {
-    // The integer also as the float it is asked for.
+    // Column 3 is the integer field, read as a float.
     let columns = [("f", 0usize), ("i", 1), ("i", 3), ("s", 4)];
     let calls: Vec<PartialCall> = columns
         .iter()
@@ -84,7 +85,7 @@ fn check_partials(
                     kinds.iter().map(move |kind| naive_partial(*kind, &there)).collect::<Vec<_>>()
                 })
                 .collect();
-            // A window in which no call has a value is left out: the sum of a string has none.
+            // A window is omitted if no call has a value, as with the sum of strings.
             if partials.iter().any(Option::is_some) {
                 want.push((values.clone(), start, partials));
             }
@@ -93,7 +94,7 @@ fn check_partials(
     let mut got = Vec::new();
     for chunk in &chunks {
         let ScanChunk::Partials { group, windows, partials } = chunk else {
-            panic!("partials were asked for")
+            panic!("expected a partial aggregate chunk")
         };
         for (at, start) in windows.iter().enumerate() {
             let values: Vec<_> = partials
@@ -109,7 +110,7 @@ fn check_partials(
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// Blocks of so many rows have statistics: what lies in one window is answered by them.
+    /// Blocks of this size have statistics, which are used when a block fits in one window.
     #[test]
     fn partials_of_blocks_with_statistics_equal_plain_loops(
         dense in dense_strategy(),
@@ -127,18 +128,22 @@ proptest! {
     }
 
     #[test]
-    fn partials_equal_plain_loops(case in case_strategy(), every in prop::option::of(1i64..90), kind in 0usize..8) {
+    fn partials_match_reference(
+        case in case_strategy(),
+        every in prop::option::of(1i64..90),
+        kind in 0usize..8,
+    ) {
         let window = every.map(|every| Window { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
         check_partials(&case, block_on(shards_of(&case.steps)), window, kinds);
     }
 }
 
-/// Blocks of a thousand rows in a file, their values in no order, and the disk it is on. From block to block the floats are
-/// less, and the integers greater.
+/// Returns a disk with one file of 1,000-row blocks. Values are unordered within a block. From block to
+/// block, the floats decrease and the integers increase.
 async fn file_of_large_blocks(blocks: i64) -> SimDisk {
     let disk = SimDisk::new(1);
-    disk.create_dir_all("data").await.expect("a folder");
+    disk.create_dir_all("data").await.expect("directory is created");
     let mut writer = TsmWriter::create(&disk, "data/1.tsm", Temperature::Hot).await.expect("created");
     writer.begin_series(&key(0)).expect("in order");
     let fields = [writer.field(b"f", FieldType::Float), writer.field(b"i", FieldType::Integer)];
@@ -160,7 +165,7 @@ async fn file_of_large_blocks(blocks: i64) -> SimDisk {
 #[test]
 fn what_statistics_tell_is_answered_without_reading_blocks() {
     let disk = block_on(file_of_large_blocks(40));
-    // How often the disk was read for these calls, once the file's index is there.
+    // Counts the disk reads for these calls, after the file's index has been cached.
     let reads = |kinds: &[PartialKind], every: Option<i64>, rows: Option<Expr>| {
         block_on(async {
             let cache = BlockCache::new(1 << 20);
@@ -178,9 +183,9 @@ fn what_statistics_tell_is_answered_without_reading_blocks() {
                 let output = ScanOutput::Partials { window, calls: calls.collect() };
                 run(vec![sources.clone()], ScanRequest { rows, ..request(output) })
             };
-            ask(&[PartialKind::Count], None, None).await.expect("an answer");
+            ask(&[PartialKind::Count], None, None).await.expect("scan succeeds");
             let before = disk.reads();
-            ask(kinds, every, rows).await.expect("an answer");
+            ask(kinds, every, rows).await.expect("scan succeeds");
             disk.reads() - before
         })
     };
@@ -188,14 +193,15 @@ fn what_statistics_tell_is_answered_without_reading_blocks() {
     let told = [Count, Sum, First, Last];
     assert_eq!(reads(&told, None, None), 0);
     for every in [1_000, 2_000, 10_000] {
-        assert_eq!(reads(&told, Some(every), None), 0, "windows of whole blocks, {every}");
+        assert_eq!(reads(&told, Some(every), None), 0, "windows of length {every} contain whole blocks");
     }
     assert_eq!(reads(&[First], None, None), 0);
     assert_eq!(reads(&[Last], None, None), 0);
-    // For its time the block with the extreme value alone, of floats at the one end and of integers at the other.
+    // Only the block with the extreme value is read, to find its timestamp. The float and integer extremes
+    // are at opposite ends of the file.
     assert_eq!(reads(&[Max], None, None), 2);
     assert_eq!(reads(&[Min], None, None), 2);
-    // Windows that cut blocks, and rows that are chosen.
+    // Blocks must be read if a window splits them or a row filter applies.
     assert!(reads(&[Count], Some(300), None) >= 1);
     let above = |value| Expr::Binary {
         op: BinaryOp::Greater,
@@ -203,5 +209,5 @@ fn what_statistics_tell_is_answered_without_reading_blocks() {
         right: Box::new(Expr::Literal(Value::Integer(value))),
     };
     assert!(reads(&told, None, Some(above(5_000))) >= 1);
-    assert_eq!(reads(&told, None, Some(above(20_000))), 0, "no block has such a row");
+    assert_eq!(reads(&told, None, Some(above(20_000))), 0, "statistics rule out every block");
 }
