@@ -1,14 +1,17 @@
-//! One core's shards and their WAL: open, replay, write, delete, background work, close.
+//! The storage for one core: its shards and the WAL that they share.
 //!
-//! [`Store`] is a cheap-clone handle of one core; it never leaves it. Three kinds of task use it:
+//! [`Store`] is a cheaply cloneable handle that must stay on its core. Three kinds of task use it:
 //!
-//! * **requests**: `write`, `delete`, `view`, the field calls. A write is durable when it answers.
-//! * **the commit loop**, one task for the store's life: takes all waiting writes, makes them durable with one WAL write,
-//!   puts them into the caches in the order they came, and answers. At first it places what the start found in the WAL.
-//! * **the background**, one task: [`Store::background_step`] until it says `IdleUntil`, then sleep until that time or
-//!   until [`Store::background_wanted`] answers. Each step gives way often (`pace::Pace`).
+//! * **Requests** call `write`, `delete`, `views` and the field type methods. A write is durable once it
+//!   returns.
+//! * **The commit loop** runs for the lifetime of the store. It takes all queued writes, persists them in one
+//!   WAL record, applies them to the caches in arrival order, and wakes the callers. After startup it also
+//!   applies the WAL entries whose replay was deferred.
+//! * **The background task** calls [`Store::background_step`] until it returns `IdleUntil`, then sleeps until
+//!   that time or until [`Store::background_wanted`] returns. Each step yields frequently.
 //!
-//! A write: `unknown_fields` → (registrar's core) `register_fields` → `learn_fields` → `write`.
+//! To write a batch, call `unknown_fields`, then `register_fields` on the core that is the group's field type
+//! authority, then `learn_fields`, and finally `write`.
 
 mod background;
 mod backlog;
@@ -61,56 +64,60 @@ use scrubbing::Scrubbing;
 pub use sweep::{LiveShards, Swept};
 pub use versions::MARK_ALONE;
 
-/// Where a shard named in a WAL lives now.
+/// The current location of a shard that a WAL entry refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
     /// On this core.
     Here,
     /// On another core of this node.
     Elsewhere,
-    /// Nowhere: it was dropped, or moved to another node.
+    /// The shard was dropped or moved to another node.
     Gone,
-    /// The catalogue is older than the shard. Its rows are kept in files for whoever will own it.
+    /// The shard is newer than this node's cluster metadata. Its rows are written to files, where its future
+    /// owner will find them.
     Unknown,
 }
 
-/// How a core's store is opened.
+/// Options for [`Store::open`].
 pub struct StoreOptions {
-    /// The WAL this core writes: `wal/<wal id>`. Never two stores with the same.
+    /// The WAL that this core writes, stored in `wal/<wal id>`. Must be unique among the node's stores.
     pub wal_id: u64,
-    /// WALs this core replays at start: its own, and those of former cores that no present core writes.
+    /// The WALs that this core replays at startup: its own, and any left by cores that no longer exist.
     pub wal_ids_replayed: Vec<u64>,
-    /// Shards this core owns. Their folders are read when they are first needed.
+    /// The shards that this core owns. Their directories are read on first use.
     pub shards: Vec<ShardRef>,
-    /// Decides about a WAL entry's shard.
+    /// Locates the shard of a WAL entry during replay.
     pub placement: Rc<dyn Fn(ShardRef) -> Placement>,
-    /// Whether this core decides the field types of a group.
+    /// Returns whether this core is the field type authority for a shard group.
     pub is_registrar: Rc<dyn Fn(ShardGroupId) -> bool>,
     pub pools: PoolLimits,
-    /// A shard's cache is snapshotted when the core's caches exceed this (the node's total divided by the cores).
+    /// A snapshot starts when the core's caches exceed this size, which is the node's limit divided by the
+    /// number of cores.
     pub cache_snapshot_bytes: u64,
-    /// A shard without writes for so long is snapshotted; one with much data sooner (store/cold.rs).
+    /// A shard is snapshotted after this long without writes, or sooner if it has a lot of cached data.
     pub cache_cold_ns: u64,
-    /// A shard without writes for so long is compacted fully if an eighth of it is not; one with much data sooner.
+    /// A shard is fully compacted after this long without writes if at least an eighth of its data is not
+    /// fully compacted yet. A shard with a lot of such data is compacted sooner.
     pub full_cold_ns: u64,
-    /// Above this the live WAL makes the shard that pins its oldest segment snapshot.
+    /// Size limit of the live WAL. Near the limit, the shard that pins the oldest segment is snapshotted.
     pub wal_bytes_max: u64,
-    /// Length of a WAL segment.
+    /// Size of a WAL segment.
     pub wal_segment_bytes: u64,
-    /// Told how far the reading of a WAL is, record by record.
+    /// Called with the WAL ID and the replay progress after each record.
     pub on_replay: Rc<dyn Fn(u64, Progress)>,
-    /// Full compactions may use the slower, denser codec.
+    /// Whether full compactions use the slower codec that compresses better.
     pub cold_codec: bool,
-    /// Files that are open for reading at once; others are closed and opened again.
+    /// Maximum number of files open for reading. Other files are closed and reopened on demand.
     pub files_open_max: usize,
-    /// All files are read again so long after the last time; 0: never.
+    /// Time between the end of one scrub and the start of the next. Zero disables scrubbing.
     pub scrub_interval_ns: u64,
-    /// See [`Store::set_mark`]. Entries of the WALs may be older than it: 0 wherever other nodes have sent some of them.
+    /// The initial replication watermark; see [`Store::set_watermark`]. Must be 0 if the WALs may contain
+    /// writes from other nodes, because those can be older than any other value.
     pub mark: u64,
 }
 
 impl StoreOptions {
-    /// Defaults for a core with `bytes` of memory and WAL `wal_id`, owning every shard asked for.
+    /// Returns the defaults for a core with `bytes` of memory that writes WAL `wal_id` and owns every shard.
     pub fn new(wal_id: u64, bytes: u64) -> Self {
         Self {
             wal_id,
@@ -134,7 +141,7 @@ impl StoreOptions {
 }
 
 impl StoreOptions {
-    /// Of the core's WAL, and of those it reads.
+    /// Returns the options for every WAL that this core writes or replays.
     fn wal(&self) -> WalOptions {
         let usual = JournalOptions::preallocated();
         let segments_free_min = usual.free_bytes_min / usual.segment_bytes;
@@ -154,12 +161,12 @@ pub struct ShardWrite {
     pub batch: Batch,
 }
 
-/// What became of one [`ShardWrite`]; the rows not dropped are durable.
+/// The result of one [`ShardWrite`]. All rows that were not dropped are durable.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOutcome {
-    /// Rows dropped.
+    /// Number of dropped rows.
     pub dropped: u32,
-    /// The first dropped row's position in the batch, and why it was.
+    /// The index in the batch of the first dropped row, and the reason for dropping it.
     pub first: Option<(u32, DropReason)>,
 }
 
@@ -176,19 +183,21 @@ pub enum DropReason {
     FieldTypeConflict(FieldTypeConflict),
 }
 
-/// Entries of this core's WALs whose shards live on other cores now: to be handed to their owners with
-/// [`Store::adopt`] before the node serves; then [`Store::release_foreign`].
+/// An entry in one of this core's WALs whose shard now belongs to another core.
+///
+/// Before the node serves requests, pass these entries to [`Store::adopt`] on the owning core, then call
+/// [`Store::release_foreign`].
 pub struct ForeignEntry {
     pub shard: ShardRef,
-    /// The WAL it stands in and its place there.
+    /// The WAL that contains the entry.
     pub wal_id: u64,
     pub sequence: u64,
     pub kind: EntryKind,
-    /// As it stands in the WAL.
+    /// The entry's body as stored in the WAL.
     pub body: Vec<u8>,
 }
 
-/// What a [`ForeignEntry`] is.
+/// The type of a [`ForeignEntry`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
     Write,
@@ -196,16 +205,18 @@ pub enum EntryKind {
     ShardDropped,
 }
 
-/// What the start found in one WAL.
+/// The result of replaying one WAL at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplayedWal {
     pub wal_id: u64,
-    /// Damage in it concerns acknowledged writes: a person must hear of it.
+    /// Any corruption listed here affects acknowledged writes and must be reported to the operator.
     pub report: ReplayReport,
 }
 
-/// What is deleted in the given shards: rows of `measurement` (`None`: all) whose series pass `series`, within `time`, and
-/// of lesser versions than `version` (`None`: all that are there now).
+/// Selects rows to delete from `shards`.
+///
+/// A row is deleted if it belongs to `measurement`, its series matches `series`, its timestamp is within
+/// `time`, and its version is below `version`. A condition that is `None` matches all existing rows.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeleteRequest {
     pub shards: Vec<ShardRef>,
@@ -215,12 +226,12 @@ pub struct DeleteRequest {
     pub version: Option<Version>,
 }
 
-/// What a background step says about the next one.
+/// Specifies when to run the next background step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// There is more to do now.
     More,
-    /// Nothing to do before this time, unless [`Store::background_wanted`] answers.
+    /// There is nothing to do before this time, unless [`Store::background_wanted`] returns.
     IdleUntil(u64),
 }
 
@@ -239,79 +250,81 @@ struct Inner<D: Disk> {
     pools: Pools,
     block_cache: Rc<BlockCache>,
     wal: OnceCell<Wal<D>>,
-    /// In order, so that what is done shard by shard is the same in every run of a seed.
+    /// An ordered map keeps per-shard work deterministic for a given simulation seed.
     shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
-    /// Shards dropped since the start: writes that were under way must not bring them back.
+    /// Shards dropped since startup. In-flight writes must not recreate them.
     dropped: RefCell<HashSet<ShardId>>,
-    /// Those of them of which nothing is left.
+    /// The dropped shards whose files have all been removed.
     removed: RefCell<HashSet<ShardId>>,
     fields: Rc<RefCell<FieldTypes>>,
     field_damages: Damages,
     registrar: Registrar<D>,
-    /// Writes and deletes on their way into the WAL, in order.
+    /// Writes and deletes waiting to be appended to the WAL, in arrival order.
     queue: RefCell<VecDeque<Pending>>,
     queued: Signal,
-    /// The commit loop has taken something it has not answered yet.
+    /// True while the commit loop holds requests that it has not completed.
     is_committing: Cell<bool>,
     committed: Signal,
-    /// The sequence whose entries are on their way into the caches, some of them in already, and their least version.
+    /// The sequence number and lowest version of the WAL record that is being applied to the caches. The
+    /// record may be partly applied.
     applying: Cell<Option<(u64, Option<Version>)>>,
     backlog: RefCell<Backlog>,
-    /// Nothing waits in the backlog any more.
+    /// Raised when the backlog has been drained.
     placed: Signal,
-    /// Held while the files of a shard, or its generations, change: by a background step and by a delete.
+    /// Held by background steps and deletes while they change a shard's files or cache generations.
     structure: Gate,
     running: RefCell<Option<Running<D>>>,
-    /// The merge is taken out of `running` for a step.
+    /// True while a step has temporarily taken the value out of `compaction`.
     is_merging: Cell<bool>,
     scrubbing: RefCell<Scrubbing<D>>,
-    /// Files no manifest names any more, until their last reader is gone.
+    /// Files that no manifest lists any more. They are removed once their last reader is gone.
     replaced: RefCell<Vec<Rc<ShardFile<D>>>>,
     removals: Removals<D>,
-    /// Files that are being copied elsewhere.
+    /// Files pinned by exports in progress.
     outgoing: RefCell<Vec<Outgoing<D>>>,
-    /// (shard, sequence) in the own WAL of shards that are gone; only during replay.
+    /// The shard and sequence number of each entry in this core's WAL whose shard is gone. Used only during
+    /// replay.
     unneeded: RefCell<Vec<(ShardId, u64)>>,
-    /// WALs of former cores, read and not yet given up.
+    /// WALs of cores that no longer exist, replayed but not yet retired.
     orphans: RefCell<Vec<Orphan<D>>>,
     /// Shards whose entries in this core's WAL belong to other cores.
     foreign_shards: RefCell<Vec<ShardId>>,
-    /// What all shards' caches hold.
+    /// Total size of all shard caches.
     cached: Cell<CacheSize>,
     background: Signal,
-    /// How often `background` had been raised when the last step began.
+    /// The count of the `background` signal when the last step began.
     background_seen: Cell<u64>,
     room: Signal,
-    /// Writes that wait for it.
+    /// Number of writes waiting for `capacity_freed`.
     room_wanted: Cell<usize>,
     pace: Pace,
-    /// Why nothing is written any more.
+    /// The error that made the store read-only.
     refused: OnceCell<Error>,
-    /// Raised when a write or a sync has failed.
+    /// Raised when a write or sync has failed.
     refusal: Signal,
-    /// No new writes.
+    /// Set when closing begins. New writes are rejected from then on.
     is_closing: Cell<bool>,
-    /// Nothing more at all.
+    /// Set when closing has finished. All work stops.
     is_closed: Cell<bool>,
     now_ns: Cell<u64>,
-    /// See [`Store::set_mark`].
+    /// See [`Store::set_watermark`].
     mark: Cell<u64>,
     joining: RefCell<HashSet<ShardId>>,
     moments: RefCell<recent::Moments>,
     inherited: RefCell<recent::Inherited>,
-    /// Of the versions in the WALs read at start.
+    /// The highest HLC timestamp in the WALs replayed at startup.
     replayed_clock: Cell<u64>,
-    /// When the own WAL was last written.
+    /// When this core's WAL was last written.
     wal_written_at_ns: Cell<u64>,
-    /// Of each WAL read at start.
+    /// One result for each WAL replayed at startup.
     replays: RefCell<Vec<ReplayedWal>>,
-    /// How often what the catalogue says may have changed.
+    /// See [`Store::schema_changes`].
     schema_changes: Cell<u64>,
     stats: RefCell<Stats>,
 }
 
 impl<D: Disk> Store<D> {
-    /// Opens the store and replays its WALs. The second value: entries that belong to other cores.
+    /// Opens the store and replays its WALs. Also returns the WAL entries that belong to other cores.
     pub async fn open(disk: D, options: StoreOptions) -> Result<(Self, Vec<ForeignEntry>)> {
         let pools = Pools::new(options.pools);
         let mark = options.mark;
@@ -379,13 +392,16 @@ impl<D: Disk> Store<D> {
         Ok((store, foreign))
     }
 
-    /// The fields of a batch this core does not know the types of: what to ask the group's registrar before `write`.
+    /// Returns the fields in `batch` whose types this core does not know. Register them with the group's
+    /// field type authority before calling `write`.
     pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
         self.0.fields.borrow().unknown(group, batch)
     }
 
-    /// On the group's registrar core: decides types (first arrival wins) and answers those that hold, in the order asked.
-    /// New ones are durable when it answers.
+    /// Assigns types to fields and returns the effective definitions in request order. The first type
+    /// registered for a field wins. New types are durable on return.
+    ///
+    /// Call this on the core that is the group's field type authority.
     pub async fn register_fields(
         &self,
         group: ShardGroupId,
@@ -397,7 +413,9 @@ impl<D: Disk> Store<D> {
         self.watch(self.0.registrar.register(group, &asked).await)
     }
 
-    /// As the registrar of a group: those of the fields that have a type, with it.
+    /// Returns the registered definitions of the requested fields, omitting fields that have no type yet.
+    ///
+    /// Call this on the core that is the group's field type authority.
     pub async fn known_fields(
         &self,
         group: ShardGroupId,
@@ -406,18 +424,20 @@ impl<D: Disk> Store<D> {
         self.0.registrar.known(group, asked).await
     }
 
-    /// This core's copy of the types, for whoever checks batches before they come here.
+    /// Returns this core's copy of the field types, so that callers can validate batches before writing them.
     pub fn field_types(&self) -> Rc<RefCell<FieldTypes>> {
         self.0.fields.clone()
     }
 
-    /// Takes over the registrar's answer.
+    /// Caches definitions returned by the field type authority.
     pub fn learn_fields(&self, group: ShardGroupId, definitions: &[FieldDefinition]) {
         self.0.fields.borrow_mut().learn(group, definitions);
     }
 
-    /// Frees a measurement's field types in a group, durably on the registrar core. Call it on every core, after
-    /// [`Store::delete`] has removed the measurement's last series.
+    /// Removes a measurement's field types from a shard group. On the field type authority, the removal is
+    /// durable.
+    ///
+    /// Call this on every core after [`Store::delete`] has removed the measurement's last series.
     pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         if (self.0.options.is_registrar)(group) {
             return self.watch(self.0.registrar.forget(group, measurement).await);
@@ -426,7 +446,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// The shard, made when this core sees it for the first time.
+    /// Returns the shard, creating it on first use.
     fn shard(&self, shard: ShardRef) -> Rc<Shard<D>> {
         let new = || {
             let shard = Shard::new(shard);
@@ -436,8 +456,8 @@ impl<D: Disk> Store<D> {
         self.0.shards.borrow_mut().entry(shard.shard).or_insert_with(new).clone()
     }
 
-    /// A number that grows whenever series, fields or tag keys may have come or gone: what was learned of them at
-    /// the same number still holds.
+    /// Returns a counter that increases whenever series, fields or tag keys may have been added or removed.
+    /// Cached schema information is valid while the counter is unchanged.
     pub fn schema_changes(&self) -> u64 {
         self.0.schema_changes.get()
     }
@@ -446,12 +466,13 @@ impl<D: Disk> Store<D> {
         self.0.schema_changes.set(self.0.schema_changes.get() + 1);
     }
 
-    /// What a scan reads of these shards, all of them this core's; those dropped are left out.
+    /// Returns views for scanning `shards`, skipping dropped ones. All of the shards must belong to this
+    /// core.
     pub async fn views(&self, shards: &[ShardRef]) -> Result<Vec<ShardView<D>>> {
         self.placed().await?;
         let mut views = Vec::with_capacity(shards.len());
         for shard in shards {
-            // One that nobody has written to since the start may have files: see `Placement::Unknown`.
+            // A shard may have files even if it has not been written since startup; see `Placement::Unknown`.
             if !self.0.dropped.borrow().contains(&shard.shard) {
                 views.push(self.shard(*shard).view(&self.0.disk, &self.0.block_cache).await?);
             }
@@ -459,17 +480,18 @@ impl<D: Disk> Store<D> {
         Ok(views)
     }
 
-    /// What the start found in each WAL it read, damage above all.
+    /// Returns the result of replaying each WAL at startup, including any corruption found.
     pub fn replays(&self) -> Vec<ReplayedWal> {
         self.0.replays.borrow().clone()
     }
 
-    /// The greatest clock of the versions that the start found in the WALs.
+    /// Returns the highest HLC timestamp in the WALs replayed at startup.
     pub fn replayed_clock(&self) -> u64 {
         self.0.replayed_clock.get()
     }
 
-    /// Damages found in journals of field types since the last call: a person must hear of them.
+    /// Returns the corruption found in field type journals since the last call. The caller must report it to
+    /// the operator.
     pub fn take_damages(&self) -> Vec<Damage> {
         self.0.field_damages.take()
     }
@@ -526,17 +548,18 @@ impl<D: Disk> Store<D> {
         stats
     }
 
-    /// The core's pools, for scans and counters.
+    /// Returns the core's memory pools.
     pub fn pools(&self) -> &Pools {
         &self.0.pools
     }
 
-    /// Why no write is taken any more, if so: reads go on, a restart replays.
+    /// Returns the error that made the store read-only, if any. Reads still work, and a restart replays the
+    /// WAL.
     pub fn refusal(&self) -> Option<Error> {
         self.0.refused.get().cloned().or_else(|| self.0.wal.get().and_then(Wal::refusal))
     }
 
-    /// Takes no more writes: the disk has failed one, of this core or of another.
+    /// Makes the store read-only after a disk write has failed on this or another core.
     pub fn refuse(&self, reason: &Error) {
         let refusal = match reason {
             Error::ReadOnly { .. } => reason.clone(),
@@ -547,13 +570,13 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Answers when no write is taken any more, with the reason.
+    /// Waits until the store becomes read-only and returns the reason.
     pub async fn refused(&self) -> Error {
         self.0.refusal.until(|| self.0.refused.get().is_some()).await;
         self.0.refused.get().cloned().unwrap_or(Error::Closed)
     }
 
-    /// Sees to it that nothing is written after a failed write or sync, wherever it was.
+    /// Passes `result` through, and makes the store read-only if it is a failed write or sync.
     fn watch<T>(&self, result: Result<T>) -> Result<T> {
         result.inspect_err(|error| {
             if error.is_failed_write() {
@@ -562,7 +585,8 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// Fails as a write would now: the WAL refuses, a pool is full, or the disk has no room for what follows.
+    /// Returns the error that a write would get now if the store is read-only or closing, a pool is full, or
+    /// the disk is low on space.
     pub async fn check_writable(&self) -> Result<()> {
         let inner = &*self.0;
         if let Some(refusal) = self.refusal() {
@@ -582,8 +606,10 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Takes no more writes, answers those under way, and with `snapshot` writes all caches to files, so that the next
-    /// start has nothing to replay. The commit loop ends.
+    /// Rejects new writes, completes those in flight, and stops the commit loop.
+    ///
+    /// If `snapshot` is true, also writes all caches to files, so that the next startup has nothing to
+    /// replay.
     pub async fn close(&self, snapshot: bool) -> Result<()> {
         let inner = &*self.0;
         inner.is_closing.set(true);
@@ -619,7 +645,7 @@ impl<D: Disk> Store<D> {
         inner.registrar.close().await
     }
 
-    /// Brings the pools' counters to what a shard uses now.
+    /// Updates the pool accounting to match the shard's current cache size.
     fn charge(&self, shard: &Shard<D>) {
         self.change_charge(shard, shard.cache_size());
     }

@@ -1,7 +1,7 @@
-//! Background work in steps: snapshots, merges, and removals (removal.rs).
+//! Runs snapshots, compactions and file removal in bounded steps.
 //!
-//! What is done first: a snapshot when memory or the WAL asks for it, then the merge under way, then a new plan; last of all
-//! files are read again.
+//! In order of priority, a step takes a snapshot if memory or the WAL requires one, continues the running
+//! compaction, plans a new compaction, or scrubs files.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -20,42 +20,44 @@ use crate::model::{ShardId, Version};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::FileMeta;
 
-/// Without anything to wait for, a look around after so long.
+/// Time until the next step when no work is scheduled.
 const IDLE_NS: u64 = 60 * 1_000_000_000;
-/// A WAL that nothing was written to for so long, and that nothing needs, gives its room back.
+/// A WAL with no live entries releases its disk space after this long without writes.
 const WAL_REST_NS: u64 = 10 * 1_000_000_000;
-/// Of the live WAL's limit, above this part the shard that holds it back is snapshotted.
+/// When the live WAL exceeds this fraction of its limit, the shard that pins its oldest segment is
+/// snapshotted.
 const WAL_PART_MAX: (u64, u64) = (3, 4);
 
-/// Rows per series below which a snapshot waits for more: a block costs as much by itself as some hundred rows do, when it
-/// is written and again when it is merged.
+/// Below this many rows per series, the caches count as sparse and snapshots are delayed. The fixed cost of a
+/// block equals that of a few hundred rows, and is paid both when writing and when compacting it.
 const SPARSE_ROWS: u64 = 512;
-/// So many times the usual bytes of rows are held then.
+/// Multiplies the snapshot threshold when the caches are sparse.
 const SPARSE_FACTOR: u64 = 4;
 
-/// A merge under way.
+/// A compaction in progress.
 pub(super) struct Running<D: Disk> {
     pub shard: Rc<Shard<D>>,
     pub merge: Merge<D>,
-    /// Bytes of its files.
+    /// Total size of the input files.
     pub bytes_total: u64,
-    /// Ids of the files it merges.
+    /// IDs of the input files.
     inputs: Vec<u64>,
     id: u64,
     level: u8,
-    /// Versions it leaves out.
+    /// The range of row versions that the output omits.
     settled: Range<Version>,
 }
 
 impl<D: Disk> Store<D> {
-    /// Does a bounded piece of background work: about `budget` bytes of a merge, or one snapshot. An error concerns one
-    /// piece of work; the next call goes on with another, or tries again.
+    /// Does a bounded amount of background work: one snapshot, or about `budget` bytes of a compaction.
+    ///
+    /// An error affects only that unit of work. The next call retries it or moves on to another.
     pub async fn background_step(&self, now_ns: u64, budget: u64) -> Result<Step> {
         if self.0.is_closing.get() {
             return Err(Error::Closed);
         }
         self.0.background_seen.set(self.0.background.count());
-        // Caches and files stay as they are: the WAL has what the next start needs.
+        // Leave the caches and files alone. The WAL has everything that the next startup needs.
         if self.refusal().is_some() {
             return Ok(Step::IdleUntil(now_ns.saturating_add(IDLE_NS)));
         }
@@ -98,7 +100,7 @@ impl<D: Disk> Store<D> {
         Ok(Step::IdleUntil(self.next_due(now_ns)))
     }
 
-    /// The merge under way: its shard, bytes read and bytes of all its files.
+    /// Returns the running compaction's shard, bytes read so far, and total input bytes.
     pub fn merge_progress(&self) -> Option<(ShardId, u64, u64)> {
         let running = self.0.running.borrow();
         running
@@ -106,18 +108,19 @@ impl<D: Disk> Store<D> {
             .map(|running| (running.shard.id, running.merge.counts.bytes_read, running.bytes_total))
     }
 
-    /// Lets the WAL of an idle core rest; false when it is too early, or there is nothing to give back.
+    /// Releases the disk space of an idle WAL. Returns false if it is too early or there is nothing to
+    /// release.
     async fn rest_wal(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
         if inner.wal_written_at_ns.get() == 0 {
-            // Filled by a former life, before there was a clock.
+            // The WAL was last written before the restart, so start the idle timer now.
             inner.wal_written_at_ns.set(now_ns);
         }
         let Some(wal) = inner.wal.get().filter(|wal| wal.can_rest()) else { return Ok(false) };
         if now_ns < inner.wal_written_at_ns.get().saturating_add(WAL_REST_NS) {
             return Ok(false);
         }
-        // Should it not succeed, it is not tried again at once.
+        // Avoid an immediate retry if this fails.
         inner.wal_written_at_ns.set(now_ns);
         match wal.rest().await {
             Ok(()) | Err(Error::DiskFull { .. }) => Ok(true),
@@ -126,18 +129,18 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Answers when there is background work before the time the last step named.
+    /// Waits until background work becomes available ahead of the time that the last step returned.
     pub async fn background_wanted(&self) {
-        // What was raised during the last step may have come after its look: that counts too.
+        // Include signals raised during the last step, which may have arrived after it checked for work.
         self.0.background.after(self.0.background_seen.get()).await;
     }
 
-    /// Whether memory or the WAL asks for a snapshot.
+    /// Returns whether memory use or the WAL size requires a snapshot.
     pub(super) fn is_snapshot_due(&self) -> bool {
         self.0.cached.get().row_bytes >= self.cached_bytes_max() || self.is_room_scarce()
     }
 
-    /// Bytes of rows in caches from which on one is written to a file.
+    /// Returns the total size of cached rows at which a snapshot is due.
     fn cached_bytes_max(&self) -> u64 {
         let inner = &*self.0;
         let cached = inner.cached.get();
@@ -147,7 +150,8 @@ impl<D: Disk> Store<D> {
         wanted.min(inner.pools.write.max() / 2).max(1)
     }
 
-    /// Whether writes wait, or the index or the WAL asks for a snapshot, however few rows there are.
+    /// Returns whether a snapshot is needed regardless of the number of cached rows, because writes are
+    /// blocked or the index pool or WAL is nearly full.
     fn is_room_scarce(&self) -> bool {
         let inner = &*self.0;
         inner.room_wanted.get() > 0
@@ -158,15 +162,15 @@ impl<D: Disk> Store<D> {
             })
     }
 
-    /// Whether the snapshot of a sealed generation is better begun some batches later, with rows that come late or without
-    /// versions.
+    /// Returns whether to delay the snapshot of a sealed generation by a few batches, so that it can include
+    /// late rows or omit row versions.
     fn waits_for_more(&self, shard: &Shard<D>) -> bool {
         let (bytes, bytes_max) = (self.0.cached.get().row_bytes, self.cached_bytes_max());
         let waits_for_late = shard.takes_late() && bytes < bytes_max.saturating_add(bytes_max / 8);
         !self.is_room_scarce() && (waits_for_late || self.waits_for_mark(shard, bytes, bytes_max))
     }
 
-    /// The shard whose snapshot makes room, when memory or the WAL asks for it.
+    /// Returns the shard to snapshot if memory use or the WAL size requires a snapshot.
     fn pressing(&self) -> Option<Rc<Shard<D>>> {
         if !self.is_snapshot_due() {
             return None;
@@ -184,7 +188,7 @@ impl<D: Disk> Store<D> {
         waiting.max_by_key(|shard| shard.charged.get()).cloned()
     }
 
-    /// Writes a shard's cache to a level-1 file. Call it inside `structure`.
+    /// Writes a shard's cache to a level-1 file. The caller must hold `structure_lock`.
     pub(super) async fn snapshot(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
@@ -222,8 +226,8 @@ impl<D: Disk> Store<D> {
         self.snapshotted(shard, next, meta).await
     }
 
-    /// The manifest names files that have all of the sealed generation: lets it and its WAL entries go. `meta` is of the
-    /// file it went into.
+    /// Releases the sealed generation and its WAL entries once the manifest lists files that contain all of
+    /// its rows. `meta` describes the new file.
     pub(super) async fn snapshotted(
         &self,
         shard: &Rc<Shard<D>>,
@@ -251,7 +255,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// The next file id of a shard; one that a merge under way writes is not given again.
+    /// Allocates the shard's next file ID, skipping the ID that a running compaction is writing.
     pub(super) fn next_id(&self, shard: &Shard<D>, manifest: &mut Manifest) -> u64 {
         let running = self.0.running.borrow();
         let taken =
@@ -261,7 +265,7 @@ impl<D: Disk> Store<D> {
         id
     }
 
-    /// Goes on with the merge under way; false when there is none.
+    /// Advances the running compaction. Returns false if there is none.
     async fn merge_step(&self, budget: u64) -> Result<bool> {
         let inner = &*self.0;
         let running = inner.running.borrow_mut().take();
@@ -280,14 +284,14 @@ impl<D: Disk> Store<D> {
                 self.finish_merge(running).await.map(|()| true)
             }
             Err(Error::Full { .. }) => {
-                // The same again with fewer files; three always fit.
+                // Retry with fewer files. Three files always fit in the pool.
                 running.shard.merge_files_max.set(running.inputs.len() / 2);
                 inner.stats.borrow_mut().compactions_narrowed += 1;
                 running.merge.abandon().await?;
                 Ok(true)
             }
             Err(error) => {
-                // Damage, or a failing disk: the shard is left as it is until something changes in it.
+                // A file is corrupt or the disk is failing. Do not compact this shard again until it changes.
                 running.shard.wants_plan.set(false);
                 inner.stats.borrow_mut().compaction_errors += 1;
                 running.merge.abandon().await?;
@@ -324,7 +328,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Switches the manifest; files it no longer names go when their last reader has.
+    /// Installs a new manifest. Files that it no longer lists are removed once their last reader is gone.
     pub(super) async fn replace_files(
         &self,
         shard: &Rc<Shard<D>>,
@@ -346,7 +350,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Looks for a shard that has something to merge and starts it; false when there is none.
+    /// Starts a compaction of the first shard that needs one. Returns false if none does.
     async fn start_merge(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
         let mut wanting: Vec<_> =
@@ -365,7 +369,7 @@ impl<D: Disk> Store<D> {
                     self.replace_files(&shard, &set, manifest).await?;
                     return Ok(true);
                 }
-                // Nothing more will come of these files by waiting.
+                // Stop planning for this shard if more idle time cannot make its files eligible.
                 let is_settled = set.files.len() <= 1 && facts.is_cold || facts.is_overdue;
                 shard.wants_plan.set(!is_settled);
                 continue;
@@ -392,7 +396,7 @@ impl<D: Disk> Store<D> {
         if let ([file], false) = (files, is_masked)
             && (temperature == Temperature::Hot || file.reader().await?.meta().is_cold)
         {
-            // One file that is as it should be: only its standing changes.
+            // A single file that needs no rewriting only changes its level.
             manifest.files[plan.start].level = plan.level;
             return self.replace_files(shard, set, manifest).await;
         }
@@ -425,7 +429,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// When the next shard goes cold, or the WAL may rest.
+    /// Returns the next time at which a shard goes cold, the WAL becomes idle, or a scrub or removal is due.
     fn next_due(&self, now_ns: u64) -> u64 {
         let mut due = now_ns.saturating_add(IDLE_NS).min(self.next_cold(now_ns).unwrap_or(u64::MAX));
         if self.0.wal.get().is_some_and(|wal| wal.can_rest()) {
@@ -435,7 +439,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// What a manifest says of a new file, whose versions within `settled` were left out.
+/// Builds the manifest entry for a new file that omits the row versions in `settled`.
 pub(super) fn entry_of(id: u64, level: u8, meta: &FileMeta, settled: &Range<Version>) -> FileEntry {
     let min = if meta.version_min < settled.start { meta.version_min } else { settled.end };
     let max = if meta.version_max < settled.end { settled.start } else { meta.version_max };

@@ -1,10 +1,13 @@
-//! What is durable and not in the caches yet: what a start found in the WAL, and what is written before that is in its place.
+//! Holds writes that are durable but not yet applied to the caches: WAL entries found at startup, and new
+//! writes that arrive before those are applied.
 //!
-//! To read a WAL takes a fraction of the time that its rows take on their way into the caches. So a start only goes through it, and the
-//! core takes writes; the commit loop then reads the WAL once more and places its rows. New writes wait behind them: of two values of a
-//! field at one time the later one stays. Whoever looks at the caches waits until all are placed, and from then on nothing waits again.
+//! Reading a WAL is much faster than inserting its rows into the caches. Startup therefore only scans the WAL
+//! before the core accepts writes. The commit loop then reads the WAL again and applies its rows. New writes
+//! queue behind them, so the last value written for a field and timestamp still wins. Readers wait until the
+//! backlog is drained, which happens once per startup.
 //!
-//! Deletes, and entries that concern other cores, are dealt with before anybody else is there: a start whose WAL has such places all of it.
+//! If the WAL contains deletes or entries for other cores, startup applies all of it before serving any
+//! request.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -19,23 +22,24 @@ use crate::limits::BACKLOG_BYTES_MAX;
 use crate::scan::request::ShardRef;
 use crate::wal::{WalReplay, folder};
 
-/// Part of the write pool that new writes may take while they wait.
+/// Deferred writes may use the write pool's size divided by this.
 const POOL_PART: u64 = 4;
 
-/// The entries of the own WAL that are in no file.
+/// Summarizes the entries in this core's WAL that are not yet in TSM files.
 #[derive(Debug, Default)]
 pub(super) struct Found {
-    /// The first and the last sequence with such an entry.
+    /// The first and last sequence numbers that have such an entry.
     sequences: Option<RangeInclusive<u64>>,
-    /// Records read from the first on, and those of them up to the last.
+    /// Number of records read from the start of `sequences` onward. `records` counts only those within
+    /// `sequences`.
     records_since: u64,
     records: u64,
     bytes: u64,
-    /// There are others than writes.
+    /// True if any of the entries is not a write.
     pub has_others: bool,
 }
 
-/// A write that waits for its place.
+/// A durable write that is waiting to be applied to the cache.
 struct Waiting {
     write: ShardWrite,
     sequence: u64,
@@ -44,21 +48,21 @@ struct Waiting {
 #[derive(Default)]
 pub(super) struct Backlog {
     found: Found,
-    /// Something waits.
+    /// True until the backlog has been drained.
     is_open: bool,
     waiting: VecDeque<Waiting>,
     waiting_bytes: u64,
-    /// Why what was found cannot be placed.
+    /// The error that prevented the WAL entries from being applied.
     failed: Option<Error>,
 }
 
 impl Found {
-    /// A record is read; its entries are noted next.
+    /// Counts a record. Call this before adding the record's entries.
     pub fn begin_record(&mut self) {
         self.records_since += u64::from(self.sequences.is_some());
     }
 
-    /// Notes an entry of so many bytes.
+    /// Adds an entry of `bytes` bytes.
     pub fn note(&mut self, sequence: u64, bytes: usize) {
         let first = self.sequences.as_ref().map_or(sequence, |known| *known.start());
         self.sequences = Some(first..=sequence);
@@ -73,26 +77,26 @@ impl Found {
 }
 
 impl Backlog {
-    /// Whether something waits.
+    /// Returns whether any entries or writes are waiting to be applied.
     pub fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// Bytes in the WAL and in memory that wait.
+    /// Returns the bytes waiting to be applied, both in the WAL and in memory.
     pub fn bytes(&self) -> u64 {
         self.found.bytes + self.waiting_bytes
     }
 }
 
 impl<D: Disk> Store<D> {
-    /// Has what was found wait until [`place`](Self::place) is called.
+    /// Defers the unflushed entries until [`drain_backlog`](Self::drain_backlog) is called.
     pub(super) fn put_off(&self, found: Found) {
         let mut backlog = self.0.backlog.borrow_mut();
         backlog.is_open = found.sequences.is_some();
         backlog.found = found;
     }
 
-    /// Answers when nothing waits any more. Call it outside of `structure`.
+    /// Waits until the backlog is drained. The caller must not hold `structure_lock`.
     pub(super) async fn placed(&self) -> Result<()> {
         let inner = &*self.0;
         let is_over = || !inner.backlog.borrow().is_open || inner.is_closed.get();
@@ -105,7 +109,8 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Whether a write has to wait, too. There is room for some: for more than that the caller waits.
+    /// Returns whether a new write should be added to the backlog. If the backlog is full, returns false, and
+    /// the caller must wait for it to drain.
     pub(super) fn puts_off_writes(&self) -> bool {
         let bytes_max = (self.0.pools.write.max() / POOL_PART).min(BACKLOG_BYTES_MAX);
         let backlog = self.0.backlog.borrow();
@@ -120,13 +125,16 @@ impl<D: Disk> Store<D> {
         backlog.waiting.push_back(Waiting { write, sequence });
     }
 
-    /// Places all that waits; returns at once when there is nothing, or somebody is at it. Not to be dropped before its end.
+    /// Applies the backlog to the caches. Returns immediately if it is empty or another task is draining it.
+    ///
+    /// Not cancellation safe.
     pub(super) async fn place(&self) {
         let inner = &*self.0;
         let records = inner.backlog.borrow().found.records;
         let Some(sequences) = inner.backlog.borrow_mut().found.sequences.take() else { return };
         if let Err(error) = self.place_found(sequences, records).await {
-            // Its rows were acknowledged: better no answer than one without them. A restart tells what is lost, or finds it.
+            // These rows were acknowledged, so queries must fail rather than return results without them. A
+            // restart either recovers the rows or reports the loss.
             self.refuse(&error);
             inner.backlog.borrow_mut().failed = Some(error);
         }
@@ -151,7 +159,7 @@ impl<D: Disk> Store<D> {
         Some(next)
     }
 
-    /// Reads the WAL from the first to the last of these sequences, at least so many records, and applies what is in no file.
+    /// Applies the unflushed WAL entries in `sequences`. Fails if fewer than `records` records are readable.
     async fn place_found(&self, sequences: RangeInclusive<u64>, records: u64) -> Result<()> {
         let inner = &*self.0;
         let wal_id = inner.options.wal_id;
@@ -163,7 +171,7 @@ impl<D: Disk> Store<D> {
         {
             let sequence = group.sequence;
             if sequence > *sequences.end() {
-                // Written since: it waits in memory.
+                // This record was written after startup, so its writes are queued in memory.
                 break;
             }
             records_read += u64::from(sequences.contains(&sequence));
@@ -178,7 +186,7 @@ impl<D: Disk> Store<D> {
                 copied.clear();
                 copied.extend_from_slice(body);
                 copied = self.replay_entry(shard, kind, copied, wal_id, sequence).await?;
-                // A batch may have taken a millisecond: others first.
+                // Applying a batch can take a millisecond, so let other tasks run.
                 yield_now().await;
             }
             let inside = inner.structure.enter().await;
@@ -192,11 +200,11 @@ impl<D: Disk> Store<D> {
             return Err(Error::Closed);
         }
         let what =
-            format!("{} records that were sound at the start are not any more", records - records_read);
+            format!("{} records that were valid at startup are no longer readable", records - records_read);
         Err(Error::Corrupted { file: folder(wal_id), offset: 0, what })
     }
 
-    /// Puts a durable write into its shard's cache, unless the shard was dropped.
+    /// Applies a durable write to its shard's cache, unless the shard was dropped.
     pub(super) fn place_write(&self, write: ShardWrite, sequence: u64) -> Inserted {
         let inner = &*self.0;
         if inner.dropped.borrow().contains(&write.shard) {

@@ -1,8 +1,9 @@
-//! Decides when a shard that is no longer written gets its snapshot and its full compaction.
+//! Decides when to snapshot and fully compact a shard that is no longer being written.
 //!
-//! Both write some tens of kilobytes however few rows there are, which must not happen after every request of a slow
-//! sender. So they normally wait as long as the options say. They come within seconds only where that cost is small beside
-//! the data, as after a bulk load. See docs/decisions/013-disk-writes-follow-the-data.md.
+//! Both operations write tens of kilobytes regardless of the row count, which is too costly to do after every
+//! request from a slow client. They therefore normally wait for the configured durations. They run within
+//! seconds only if their fixed cost is small relative to the data, such as after a bulk load. See
+//! docs/decisions/013-disk-writes-follow-the-data.md.
 
 use std::rc::Rc;
 
@@ -12,18 +13,19 @@ use crate::disk::Disk;
 use crate::model::ShardId;
 use crate::shard::{FileSet, Shard};
 
-/// The pauses after which an early snapshot and an early full compaction start.
+/// Idle times after which an early snapshot and an early full compaction start.
 const EARLY_SNAPSHOT_NS: u64 = 5 * 1_000_000_000;
 const EARLY_COMPACTION_NS: u64 = 10 * 1_000_000_000;
-/// A cold shard that is nearly full is made full after so long.
+/// After this long without writes, a shard is fully compacted even if little of its data needs it.
 const OVERDUE_NS: u64 = 4 * 3600 * 1_000_000_000;
 
 /// Bytes of cached rows that justify an early snapshot: about 20 times its fixed cost.
 const EARLY_SNAPSHOT_BYTES: u64 = 1 << 20;
-/// Bytes of files that justify an early full compaction: what [`EARLY_SNAPSHOT_BYTES`] of rows compress to.
+/// Bytes of files that justify an early full compaction. This is the compressed size of
+/// [`EARLY_SNAPSHOT_BYTES`] of rows.
 const EARLY_COMPACTION_BYTES: u64 = 64 << 10;
-/// Live WAL segments beyond which the shard that holds the oldest one gets an early snapshot. A record takes a whole block,
-/// so a slow sender fills the WAL long before the cache.
+/// When the WAL has more live segments than this, the shard that pins the oldest one gets an early snapshot.
+/// Each record occupies at least one disk block, so a slow client fills the WAL long before the cache.
 const WAL_SEGMENTS_KEPT: u64 = 2;
 
 impl<D: Disk> Store<D> {
@@ -33,7 +35,7 @@ impl<D: Disk> Store<D> {
         let waiting = || shards.values().filter(|shard| shard.needs_snapshot());
         for shard in waiting() {
             if shard.written_at_ns.get() == 0 {
-                // Filled by a replay, before there was a clock.
+                // The cache was filled by WAL replay, so start the idle timer now.
                 shard.written_at_ns.set(now_ns);
             }
         }
@@ -43,7 +45,7 @@ impl<D: Disk> Store<D> {
             .cloned()
     }
 
-    /// Returns what the compaction planner needs to know about a shard.
+    /// Returns the compaction planner's inputs for a shard.
     pub(super) fn shard_facts(&self, shard: &Shard<D>, set: &FileSet<D>, now_ns: u64) -> ShardFacts {
         let unfull = set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
         let unfull_bytes: u64 = unfull.map(|file| file.bytes).sum();
@@ -66,7 +68,7 @@ impl<D: Disk> Store<D> {
         let laggard = self.laggard_of_long_wal();
         let due = |shard: &Rc<Shard<D>>| {
             if shard.needs_snapshot() {
-                // Further writes can make the snapshot an early one, and they do not wake the background task.
+                // Further writes can trigger an early snapshot without waking the background task, so poll.
                 return Some(self.snapshot_due(shard, laggard).min(now_ns.saturating_add(EARLY_SNAPSHOT_NS)));
             }
             let waits = [self.early_compaction_ns(), self.0.options.full_cold_ns, OVERDUE_NS];
@@ -76,7 +78,7 @@ impl<D: Disk> Store<D> {
         self.0.shards.borrow().values().filter_map(due).min()
     }
 
-    /// Returns the time at which a shard's cache goes to a file, unless it is written again.
+    /// Returns the time at which the shard is due for a snapshot, assuming no further writes.
     fn snapshot_due(&self, shard: &Shard<D>, laggard: Option<ShardId>) -> u64 {
         let is_early = shard.charged.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
             || laggard == Some(shard.id)

@@ -1,9 +1,10 @@
-//! A cold cache goes straight into its shard's one file.
+//! Compacts a cold shard's cache and files directly into one file.
 //!
-//! Of a shard with very many series and few rows of each, a snapshot costs by the series, and so does the merge that
-//! follows it some seconds later. Both are one when the shard has gone cold: the sealed generation is merged with the
-//! files as their newest neighbour. It is done inside `structure` to its end, so that no delete comes in between; hence the
-//! bound on its size. When the files are damaged, or the memory is too little, the cache gets its snapshot all the same.
+//! When a shard has many series with few rows each, both the snapshot and the compaction that follows it
+//! seconds later cost time per series. For a cold shard the two are combined by treating the sealed
+//! generation as the newest compaction input. The whole operation holds `structure_lock` so that no delete
+//! can interleave, which is why its size is bounded. If the files are corrupt or memory is short, it falls
+//! back to an ordinary snapshot.
 
 use std::rc::Rc;
 
@@ -17,15 +18,15 @@ use crate::error::{Error, Result};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::block::STATISTICS_ROWS_MIN;
 
-/// Rows per series of a cache that is combined: fewer than these. Blocks of so few have no statistics, and cost by the
-/// series alone.
+/// Only caches with fewer rows per series than this qualify. Blocks this small have no statistics, and their
+/// cost depends only on the number of series.
 const SMALL_ROWS: u64 = STATISTICS_ROWS_MIN as u64;
 
-/// Files of more bytes are left to merges that go step by step.
+/// Shards whose files total more than this are left to incremental compaction.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
 impl<D: Disk> Store<D> {
-    /// Whether a cold shard's cache is to be combined with its files.
+    /// Returns whether a cold shard's cache should be compacted together with its files.
     pub(super) fn combines(&self, shard: &Shard<D>) -> bool {
         let inner = &*self.0;
         let cached = shard.charged.get();
@@ -35,7 +36,7 @@ impl<D: Disk> Store<D> {
         let Some(set) = shard.known_files() else { return false };
         let files = || set.manifest.files.iter();
         let rows: u64 = files().map(|file| file.rows).sum();
-        // As for a full merge: little is not worth rewriting all.
+        // As with a full compaction, a small amount of new data does not justify rewriting everything.
         let is_much = cached.rows > rows / FULL_UNFULL_PART;
         let is_merging = inner.running.borrow().as_ref().is_some_and(|running| running.shard.id == shard.id);
         (1..=FILES_MIN).contains(&set.files.len())
@@ -45,7 +46,7 @@ impl<D: Disk> Store<D> {
             && !is_merging
     }
 
-    /// Merges the shard's cache and files into one file. Call it inside `structure`.
+    /// Compacts the shard's cache and files into one file. The caller must hold `structure_lock`.
     pub(super) async fn combine(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
@@ -82,7 +83,8 @@ impl<D: Disk> Store<D> {
                 Err(error) => {
                     inner.stats.borrow_mut().compaction_errors += 1;
                     merge.abandon().await?;
-                    // A failed write or sync is no matter of these files: it is told, and nothing more is written.
+                    // A snapshot would not help after a failed write or sync. Return that error, which makes
+                    // the store read-only.
                     return match error {
                         Error::Corrupted { .. } | Error::Full { .. } => self.snapshot(shard).await,
                         error => Err(error),

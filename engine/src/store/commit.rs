@@ -1,4 +1,5 @@
-//! The write path: types checked → queue → one WAL record for all that wait → caches → answers.
+//! The store's write path. Writes are type-checked and queued. The commit loop appends all queued writes to
+//! the WAL as one record, applies them to the caches, and wakes the callers.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,17 +17,17 @@ use crate::scan::request::ShardRef;
 use crate::wait::Signal;
 use crate::wal::Entry;
 
-/// About what a row of a small series takes in a cache beyond its bytes in the batch.
+/// Approximate extra bytes that a row of a small series uses in a cache, compared with a batch.
 const CACHE_ROW_BYTES: usize = 32;
 
-/// What writes take of the write pool: in a cache a row takes more than in a batch.
+/// Returns the bytes to reserve in the write pool for `writes`, including the per-row cache overhead.
 fn room_of(writes: &[ShardWrite]) -> u64 {
     let room_of =
         |write: &ShardWrite| write.batch.as_bytes().len() + CACHE_ROW_BYTES * write.batch.row_count();
     writes.iter().map(room_of).sum::<usize>() as u64
 }
 
-/// Counts one who waits for room, for as long as it lives.
+/// Counts a write as waiting for pool capacity until dropped.
 struct WaitsForRoom<'a>(&'a Cell<usize>);
 
 impl<'a> WaitsForRoom<'a> {
@@ -42,11 +43,11 @@ impl Drop for WaitsForRoom<'_> {
     }
 }
 
-/// One call on its way through the commit loop.
+/// A write or delete queued for the commit loop.
 pub(super) struct Pending {
     work: Work,
     bytes: usize,
-    /// Taken from the write pool; given back when the rows are charged as cache.
+    /// Write pool capacity, released once the rows are charged to a cache.
     room: Option<Reservation>,
     answer: Rc<Answer>,
 }
@@ -76,7 +77,7 @@ impl Answer {
 }
 
 impl Work {
-    /// What the WAL keeps of it.
+    /// Appends the WAL entries for this work to `entries`.
     fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
         match self {
             Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {
@@ -93,7 +94,7 @@ impl Work {
     }
 }
 
-/// The least version in a group.
+/// Returns the lowest version in a commit group.
 fn version_min(group: &[Pending]) -> Option<Version> {
     let of_work = |work: &Work| match work {
         Work::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
@@ -103,9 +104,15 @@ fn version_min(group: &[Pending]) -> Option<Version> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Writes batches; durable when it answers, one outcome per write. Writes enter in the order of the calls' first
-    /// polls. `Error::Full`: a pool, the WAL or a cache has no room, the caller may try again after
-    /// [`Store::write_room`]; of a full cache alone some rows may be there already. `Error::ReadOnly`, `Error::DiskFull`: nothing was acknowledged.
+    /// Writes batches durably and returns one outcome per batch. Concurrent calls are ordered by their first
+    /// poll.
+    ///
+    /// # Errors
+    ///
+    /// - `Error::Full` if a pool, the WAL or a cache is full. The caller may retry after
+    ///   [`Store::wait_for_capacity`]. If a cache was full, some rows may already be stored.
+    /// - `Error::ReadOnly` or `Error::DiskFull` if the batches could not be persisted. No rows are
+    ///   acknowledged.
     pub async fn write(&self, mut writes: Vec<ShardWrite>, now_ns: u64) -> Result<Vec<WriteOutcome>> {
         let inner = &*self.0;
         if inner.is_closing.get() {
@@ -146,7 +153,7 @@ impl<D: Disk> Store<D> {
         verdict.into()
     }
 
-    /// Writes what has not been here before.
+    /// Writes only the batches that are not duplicates. Each duplicate gets an empty outcome.
     async fn write_new(&self, writes: Vec<ShardWrite>, now_ns: u64) -> Result<Vec<WriteOutcome>> {
         let are_new: Vec<bool> = writes.iter().map(|write| !self.has_been_here(write)).collect();
         let new: Vec<_> =
@@ -170,7 +177,8 @@ impl<D: Disk> Store<D> {
         self.0.pools.write.reserve(bytes)
     }
 
-    /// Answers when the pools have room for these writes, and at once when they never will. Meanwhile caches go to files.
+    /// Waits until the pools have capacity for `writes`, triggering snapshots in the meantime. Does not wait
+    /// for the write pool if the writes can never fit in it.
     pub async fn write_room(&self, writes: &[ShardWrite]) {
         let inner = &*self.0;
         let (pools, wanted) = (&inner.pools, room_of(writes));
@@ -210,8 +218,8 @@ impl<D: Disk> Store<D> {
         result.unwrap_or(Err(Error::Closed))
     }
 
-    /// Group commit, the WAL's upkeep, and at first what the start found in the WAL; a task of its own for the store's whole
-    /// life. Ends with [`Store::close`].
+    /// Runs group commit and WAL maintenance, and drains the startup backlog. Spawn this as its own task. It
+    /// returns after [`Store::close`].
     pub async fn commit_loop(&self) {
         let Some(wal) = self.0.wal.get() else { return };
         let upkeep = wal.upkeep_loop(|failed| {
@@ -275,7 +283,7 @@ impl<D: Disk> Store<D> {
                 }
             }
             Err(error) => {
-                // A full WAL needs a snapshot of the shard that holds it back.
+                // If the WAL is full, the shard that pins its oldest segment needs a snapshot.
                 inner.background.raise();
                 for pending in group {
                     pending.answer.give(Err(error.clone()));
@@ -284,7 +292,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Puts durable rows into the caches and answers.
+    /// Applies a durable write or delete to the caches and wakes its caller.
     async fn apply(&self, pending: Pending, sequence: u64, is_last: bool) {
         let inner = &*self.0;
         let wal_id = inner.options.wal_id;
@@ -292,7 +300,7 @@ impl<D: Disk> Store<D> {
         match pending.work {
             Work::Write { writes } => {
                 let waits = self.puts_off_writes();
-                // It fails where what the start found cannot be placed.
+                // This fails if the WAL entries found at startup could not be applied.
                 let placed = if waits { Ok(()) } else { self.placed().await };
                 failed = placed.err();
                 for write in writes {
@@ -323,20 +331,20 @@ impl<D: Disk> Store<D> {
             inner.applying.set(None);
         }
         drop(pending.room);
-        // In a cache they may take less.
+        // The rows may use less memory in the cache than was reserved for them.
         inner.room.raise();
-        // Rows that no cache took must not be acknowledged, though the WAL has them: a replay may bring them back, as it
-        // may with any write that failed.
+        // Rows that a cache rejected must not be acknowledged, even though they are in the WAL. A replay may
+        // restore them, as it may for any failed write.
         pending.answer.give(match (failed, full) {
             (Some(error), _) => Err(error),
             (None, 0) => Ok(()),
-            (None, _) => Err(Error::Full { what: "the cache of a shard".into() }),
+            (None, _) => Err(Error::Full { what: "the shard cache".into() }),
         });
-        // The background sleeps for a long time when it has nothing to wait for: now it has.
+        // The background task may be in a long idle sleep, and it now has work to schedule.
         if is_first_of_shard || full > 0 || self.is_snapshot_due() {
             inner.background.raise();
         }
-        // A batch may have taken a millisecond: others first.
+        // Applying a batch can take a millisecond, so let other tasks run.
         yield_now().await;
     }
 

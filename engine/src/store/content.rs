@@ -1,4 +1,4 @@
-//! What a shard holds as one number: the same on all its owners, whatever their files look like.
+//! Computes a shard's digest, which is equal on all replicas with the same data, regardless of file layout.
 
 use super::Store;
 use crate::coded_struct;
@@ -10,7 +10,7 @@ use crate::model::versions::is_version;
 use crate::scan::request::ShardRef;
 use crate::tsm::{BlockRows, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
 
-/// All values, and the sum of a number for each.
+/// The number of values in a shard and the wrapping sum of their hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Content {
     pub values: u64,
@@ -19,18 +19,19 @@ pub struct Content {
 
 coded_struct!(Content { values, sum });
 
-/// Reads the content of a shard step by step. It holds the file open.
+/// Computes a shard's digest incrementally. Keeps the shard's file open until dropped.
 pub struct ContentReader<D: Disk> {
-    /// `None`: there is nothing.
+    /// `None` if the shard is empty.
     file: Option<(TsmReader<D>, SeriesCursor<D>)>,
     series: SeriesEntry,
-    /// Blocks of the series that were read.
+    /// Number of blocks of the current series that have been read.
     read: usize,
     content: Content,
 }
 
 impl<D: Disk> Store<D> {
-    /// `None`: not all of the shard is in one file yet, with nothing deleted in it.
+    /// Starts computing a shard's digest. Returns `None` if the shard still has cached rows, tombstones or
+    /// more than one file.
     pub async fn content(&self, shard: ShardRef) -> Result<Option<ContentReader<D>>> {
         self.placed().await?;
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
@@ -54,7 +55,7 @@ impl<D: Disk> Store<D> {
 }
 
 impl<D: Disk> ContentReader<D> {
-    /// Reads some more blocks; the content when all were read.
+    /// Reads the next few blocks. Returns the digest once all blocks have been read.
     pub async fn step(&mut self) -> Result<Option<Content>> {
         let Some((reader, cursor)) = &mut self.file else { return Ok(Some(self.content)) };
         if self.read == self.series.blocks.len() {
@@ -98,7 +99,7 @@ fn bits(column: &Column, at: usize) -> u64 {
     }
 }
 
-/// Every bit of both takes part in every bit of the result.
+/// Mixes two hashes so that every input bit affects every output bit.
 fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd6e8_feb8_6659_fd93);
     (product as u64) ^ (product >> 64) as u64

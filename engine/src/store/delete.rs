@@ -1,12 +1,21 @@
-//! Deletes: out of the caches at once, out of files by tombstones that readers apply until a merge has.
+//! Deletes rows. Cached rows are removed immediately. Rows in files are masked by tombstones, which readers
+//! apply until a compaction removes the rows.
 //!
-//! The order: the tombstones come into force in memory; the WAL entry makes the delete durable for the caches, puts it
-//! between the writes before and after it, and the rows leave the caches; then the manifests of shards whose files may
-//! hold such rows are switched; a file without such series stays as it is. Rows in caches are newer than those in files: they go last, so that nobody reads an older
-//! value of a point at any moment, whatever fails. When the WAL does not take the delete, nothing has happened. When a
-//! manifest is not switched, the tombstone holds until a restart, and the next switch of that manifest takes it along.
-//! Killed in between, the delete was not acknowledged; a replay does both again, and never too much: what a shard's files
-//! hold of entries behind the delete is replayed behind it.
+//! A delete has three steps:
+//!
+//! 1. The tombstones take effect in memory.
+//! 2. A WAL entry makes the delete durable for the caches and orders it relative to writes. The rows are then
+//!    removed from the caches.
+//! 3. A new manifest is written for each shard whose files may contain matching rows. Files without matching
+//!    series get no tombstone.
+//!
+//! Cached rows are newer than rows in files. Removing them after the files are masked ensures that a reader
+//! never sees an older value of a point, even if a step fails.
+//!
+//! If the WAL append fails, the delete has no effect. If a manifest write fails, the tombstone stays in
+//! effect until a restart, and the shard's next manifest includes it. If the process is killed between the
+//! steps, the delete was not acknowledged, and replay applies it to both caches and files. Replay never
+//! deletes too much, because later writes that had reached the files are replayed again after the delete.
 
 use std::rc::Rc;
 
@@ -24,7 +33,8 @@ use crate::shard::{FileSet, Shard};
 use crate::together::together;
 
 impl<D: Disk> Store<D> {
-    /// Deletes; masked in every later scan when it answers, and durable. Space comes back in the background.
+    /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed
+    /// in the background.
     pub async fn delete(&self, request: DeleteRequest, now_ns: u64) -> Result<()> {
         if self.0.is_closing.get() {
             return Err(Error::Closed);
@@ -42,13 +52,14 @@ impl<D: Disk> Store<D> {
         let predicate = Predicate { measurement, series, time, before: version };
         let mut body = Vec::new();
         predicate.put(&mut body);
-        // What could not be read back must not become durable.
+        // Never persist a predicate that cannot be decoded again.
         if predicate_from_bytes(&body)? != predicate {
-            return Err(Error::Invalid("the condition of the delete is nested too deeply".to_owned()));
+            return Err(Error::Invalid("the delete condition is nested too deeply".to_owned()));
         }
         self.placed().await?;
         let _inside = inner.structure.enter().await;
-        // Where rows may come late there is a shard to remember the delete, with rows or without.
+        // If older rows may still arrive from peers, create the shard even if it is empty, so that it can
+        // record the delete.
         let is_expected = |shard: &ShardRef| {
             version.is_some() && self.has_peers() && !inner.dropped.borrow().contains(&shard.shard)
         };
@@ -57,7 +68,8 @@ impl<D: Disk> Store<D> {
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
         let shards: Vec<_> = shards.iter().filter_map(find).collect();
-        // Also where the cache is empty: of a record applied in part a replay brings rows back that are in files.
+        // Include shards with an empty cache if they still need a snapshot. After a partly applied record,
+        // replay restores rows that are already in files.
         let replayed: Vec<_> =
             shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
@@ -80,7 +92,8 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
-        // Also without any such shard: writes that were called before must not come after.
+        // Commit even if no shard needs a WAL entry, so that earlier writes are applied before the delete
+        // returns.
         if let Err(error) = self.commit_delete(replayed, body, tombstone).await {
             unmask(masked);
             return Err(error);
@@ -88,7 +101,7 @@ impl<D: Disk> Store<D> {
         self.note_schema_change();
         let mut switched = Ok(());
         for (shard, ..) in masked {
-            // The other shards all the same: the less is left for a repetition, the better.
+            // Continue with the other shards after an error, to leave as little as possible for a retry.
             switched = switched.and(self.catch_up(shard).await);
         }
         inner.background.raise();
@@ -97,7 +110,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Takes the rows out of a shard's generations, giving way in between.
+    /// Removes matching rows from a shard's cache generations, yielding periodically.
     pub(super) async fn delete_from_cache(&self, shard: &Shard<D>, tombstone: &Tombstone) {
         let cache = shard.cache();
         let Predicate { time, before, .. } = tombstone.predicate;
@@ -119,7 +132,7 @@ impl<D: Disk> Store<D> {
         self.charge(shard);
     }
 
-    /// Adds a tombstone for the files that exist now. Call it before anything else runs.
+    /// Adds a tombstone for the shard's current files. Call this only during startup, before other tasks run.
     pub(super) async fn mask_files(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<()> {
         let files = self.files_with(shard, predicate).await?;
         let Some((_, next)) = self.masked(shard, predicate, files).await? else { return Ok(()) };
@@ -127,7 +140,7 @@ impl<D: Disk> Store<D> {
         self.catch_up(shard).await
     }
 
-    /// Switches the manifest to the files in force.
+    /// Writes the shard's in-memory manifest to disk.
     async fn catch_up(&self, shard: &Shard<D>) -> Result<()> {
         let inner = &*self.0;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
@@ -140,14 +153,15 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Ids, ascending, of the shard's files that may hold rows the delete is about, and have no such tombstone yet.
+    /// Returns the sorted IDs of the shard's files that may contain matching rows and do not have this
+    /// tombstone yet.
     async fn files_with(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<Vec<u64>> {
         let set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
         let mut files = Vec::new();
         for file in set.files.iter().filter(|file| file.time_range().overlaps(&predicate.time)) {
             let id = file.entry.id;
             let is_masked = |known: &Rc<Tombstone>| known.predicate == *predicate && known.masks_file(id);
-            // One that cannot be read is told of by whoever reads it.
+            // Mask an unreadable file too. The next reader of the file reports the error.
             if !set.tombstones.iter().any(is_masked) && self.has_series(file, predicate).await.unwrap_or(true)
             {
                 files.push(id);
@@ -157,7 +171,7 @@ impl<D: Disk> Store<D> {
         Ok(files)
     }
 
-    /// Whether a file has series that a delete is about.
+    /// Returns whether a file contains any series that matches `predicate`.
     async fn has_series(&self, file: &ShardFile<D>, predicate: &Predicate) -> Result<bool> {
         if predicate.measurement.is_none() && predicate.series.is_none() {
             return Ok(true);
@@ -175,8 +189,10 @@ impl<D: Disk> Store<D> {
         Ok(false)
     }
 
-    /// The shard's files, and what they are with one tombstone more for these of them; `None` when none needs it, neither in
-    /// memory nor on the disk. Call it inside `structure`, or before anything else runs.
+    /// Returns the shard's file set before and after adding a tombstone for `files`, or `None` if nothing has
+    /// to change in memory or on disk.
+    ///
+    /// The caller must hold `structure_lock`, except during startup.
     async fn masked(
         &self,
         shard: &Shard<D>,
@@ -185,14 +201,14 @@ impl<D: Disk> Store<D> {
     ) -> Result<Option<(FileSet<D>, FileSet<D>)>> {
         let inner = &*self.0;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        // What comes late is to be asked about it.
+        // Record the tombstone even if it masks no file, so that late writes are checked against it.
         let is_known = set.tombstones.iter().any(|known| known.predicate == *predicate);
         let is_new = predicate.before.is_some() && self.has_peers() && !is_known;
         if files.is_empty() && !is_new {
-            // A repetition of a delete whose manifest was not switched is not done without.
+            // If an earlier attempt at this delete failed to write the manifest, the retry must write it.
             return Ok(shard.is_ahead().then(|| (set.clone(), set)));
         }
-        // A merge under way has read rows that are to go.
+        // A running compaction may already have read rows that are being deleted.
         self.abandon_merge_of(shard.id).await?;
         let mut manifest = (*set.manifest).clone();
         manifest.tombstones.push((predicate.clone(), files));
@@ -216,7 +232,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// Takes tombstones back that came into force in memory alone.
+/// Rolls back tombstones that have taken effect only in memory.
 fn unmask<D: Disk>(masked: Vec<(&Rc<Shard<D>>, FileSet<D>, bool)>) {
     for (shard, before, was_ahead) in masked {
         shard.go_ahead(before, was_ahead);

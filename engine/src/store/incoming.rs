@@ -1,7 +1,8 @@
-//! Whole TSM files from outside: they come in parts, are checked to the last byte, and become the oldest of a shard, so that
-//! nothing in them replaces what the shard has.
+//! Imports TSM files. A file is uploaded in parts, fully verified, and then added as the shard's oldest file,
+//! so that it does not overwrite existing points.
 //!
-//! A part may come twice, and so may a whole file: who sends it need not know what became of the last attempt.
+//! Uploading a part or a whole file is idempotent, so a sender can retry without knowing the outcome of its
+//! last attempt.
 
 use std::rc::Rc;
 
@@ -25,18 +26,21 @@ use crate::tsm::{BlockCache, Scrub, TsmReader};
 use crate::wal::Wal;
 
 impl<D: Disk> Store<D> {
-    /// Writes a part of the file that its sender calls `name`. Offset and length are whole blocks of the disk.
+    /// Writes part of the incoming file that the sender identifies as `name`. The offset and length must be
+    /// multiples of the disk block size.
     pub async fn put_part(&self, shard: ShardRef, name: u64, offset: u64, bytes: &[u8]) -> Result<()> {
         let is_whole = |number: u64| number.is_multiple_of(BLOCK_BYTES as u64);
         if bytes.is_empty() || !is_whole(offset) || !is_whole(bytes.len() as u64) {
-            return Err(Error::Invalid("a part of a file that is not whole blocks".to_owned()));
+            return Err(Error::Invalid(
+                "a file part must be non-empty and aligned to the disk block size".to_owned(),
+            ));
         }
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        // The first look at a shard's files removes what its manifest does not name.
+        // Load the file set first, because loading it removes files that the manifest does not list.
         shard.file_set(&inner.disk, &inner.block_cache).await?;
         if offset == 0 {
             inner.disk.create_dir_all(&shard.folder).await?;
-            // One that was given up may have been longer.
+            // An abandoned upload with the same name may have been longer.
             inner.disk.remove_file(&shard.incoming_path(name)).await?;
         }
         let mut buffer = AlignedBuffer::with_room(bytes.len());
@@ -47,12 +51,12 @@ impl<D: Disk> Store<D> {
         self.watch(written)
     }
 
-    /// How many bytes the disk still takes.
+    /// Returns the free space on the disk, in bytes.
     pub async fn free_bytes(&self) -> Result<u64> {
         self.0.disk.free_bytes().await
     }
 
-    /// Reads all of a file that came in, checks it, and tells its fields.
+    /// Verifies an entire incoming file and returns its field definitions.
     pub async fn check_incoming(&self, shard: ShardRef, name: u64) -> Result<Vec<FieldDefinition>> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         let reader = TsmReader::open(&inner.disk, &shard.incoming_path(name), BlockCache::new(0)).await?;
@@ -75,7 +79,8 @@ impl<D: Disk> Store<D> {
         self.0.disk.remove_file(&shard.incoming_path(name)).await
     }
 
-    /// Makes a file that was checked the shard's oldest; durable when it answers. One that is there already is left out.
+    /// Durably adds a verified incoming file as the shard's oldest file. Discards it if the shard already has
+    /// an identical file.
     pub async fn take_beneath(&self, shard: ShardRef, name: u64) -> Result<()> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         let path = shard.incoming_path(name);
@@ -88,7 +93,7 @@ impl<D: Disk> Store<D> {
         let meta = *TsmReader::open(&inner.disk, &path, BlockCache::new(0)).await?.meta();
         let mut manifest = (*set.manifest).clone();
         let id = self.next_id(&shard, &mut manifest);
-        // Versions that stand in it stay: who had them knows no others.
+        // Keep all row versions in the file, because the sender has no other record of them.
         let entry = entry_of(id, LEVEL_FULL, &meta, &((0, 0)..(0, 0)));
         if self.has_same(&shard, &set, &entry, &path).await? {
             return inner.disk.remove_file(&path).await;
@@ -104,20 +109,24 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// The id of this core's WAL, and the sequence up to which it has nothing that a shard needs.
+    /// Returns the ID of this core's WAL and the sequence number up to which `shard` needs none of its
+    /// entries.
     pub fn replayed(&self, shard: ShardRef) -> (u64, u64) {
         let needed_from = |wal: &Wal<D>| wal.low_water(shard.shard).unwrap_or(wal.last_sequence() + 1);
         (self.0.options.wal_id, self.0.wal.get().map_or(0, needed_from).saturating_sub(1))
     }
 
-    /// Makes another node's files of the shard the oldest of this one, all at once; they came in under their numbers there, and were
-    /// checked. Durable when it answers.
+    /// Atomically and durably adds another replica's files as the shard's oldest files. The files must have
+    /// been uploaded under their IDs on the source and verified.
     ///
-    /// Up to its mark the other node knows everything: what this one has got of that time goes, for it was no owner when rows were
-    /// deleted. The same holds for what the other one remembers of later deletes. What was deleted here after that mark is deleted in the files.
+    /// The source is authoritative up to its watermark. Local rows older than that are deleted, because this
+    /// node was not an owner and may have missed deletes. Later deletes recorded by the source are also
+    /// applied to local rows. Local deletes newer than the source's watermark are applied to the imported
+    /// files.
     ///
-    /// `replayed`: [`replayed`](Self::replayed) of every core. If the shard was on this node before, their WALs may still have its rows
-    /// and deletes of then, and the manifest that kept them from a replay is gone.
+    /// `replayed` holds the [`replay_position`](Self::replay_position) of every core. If the shard was on
+    /// this node before, the WALs may still contain its old writes and deletes, and the manifest that
+    /// excluded them from replay is gone.
     pub async fn take_copy(
         &self,
         shard: ShardRef,
@@ -138,7 +147,7 @@ impl<D: Disk> Store<D> {
             }
         }
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        // A start must not carry out these deletes again: they are older than the files that come.
+        // Flush these deletes so that a replay does not apply them to the imported files.
         self.all_in_files(&shard).await?;
         let _inside = inner.structure.enter().await;
         let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
@@ -177,11 +186,12 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Takes what another node has and this one may lack, as [`begin_newer`](Self::begin_newer) gave it there; the file came in under
-    /// its number there, and was checked. Durable when it answers.
+    /// Durably adds a file of rows that this replica may be missing, produced by
+    /// [`export_versions`](Self::export_versions) on another node. The file must have been uploaded under its
+    /// ID on the source and verified.
     ///
-    /// Its values have versions, and all that this node has of that time has them, too: the greater ones win. What was deleted since
-    /// is deleted in the file.
+    /// All values in the file have versions, as do all local values from the same period, so the higher
+    /// version wins. Later local deletes are applied to the file.
     pub async fn take_newer(&self, shard: ShardRef, copied: &Manifest) -> Result<()> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         let _inside = inner.structure.enter().await;
@@ -211,7 +221,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Makes a file that came in one of the shard's, under a number of its own.
+    /// Syncs an incoming file and renames it to a new file ID of the shard. Returns that ID.
     async fn take_incoming(&self, shard: &Shard<D>, manifest: &mut Manifest, name: u64) -> Result<u64> {
         let (inner, path) = (&*self.0, shard.incoming_path(name));
         let incoming = inner.disk.open(&path, OpenMode::Write).await?;
@@ -223,8 +233,8 @@ impl<D: Disk> Store<D> {
         Ok(id)
     }
 
-    /// Whether a file of the shard is this one. Footers hold the checksums of what holds all other checksums: they are the same
-    /// where the files are.
+    /// Returns whether the shard already has a file identical to the one at `path`. Comparing footers is
+    /// enough, because a footer's checksums indirectly cover the whole file.
     async fn has_same(
         &self,
         shard: &Shard<D>,

@@ -1,5 +1,5 @@
-//! Copies of a shard for outside: its files as of one moment, or what is newer than a version as a file of its own. They stay
-//! readable while they are fetched piece by piece.
+//! Exports a shard, either as a point-in-time set of its files or as a new file with the rows in a version
+//! range. Exported files are pinned while the receiver fetches them in chunks.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -17,44 +17,51 @@ use crate::model::{ShardId, Version};
 use crate::scan::request::ShardRef;
 use crate::shard::{FileSet, Shard};
 
-/// How long files are kept for somebody who does not fetch anything of them any more.
+/// An export expires after this long without a read.
 const HELD_NS: u64 = 300 * 1_000_000_000;
 
-/// In the numbers of files that are made for others, and of none else. A start removes those it finds.
+/// Set in the IDs of temporary files created for an export, and in no other file ID. Startup removes such
+/// files.
 const MADE: u64 = 1 << 62;
 
-/// Files of a shard that are made for others and held at a time: who asks anew may have given the last one up.
+/// Maximum number of temporary exports per shard. A receiver that requests a new export may have abandoned
+/// its previous one.
 const MADE_MAX: usize = 4;
 
-/// Bytes of a merge in one step.
+/// Bytes to process in one step when writing a temporary file.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// Files that were replaced may be among them: they go when nobody holds them.
+/// Pins the files of one export. Files that a compaction has replaced are removed only after they are
+/// unpinned.
 pub(super) struct Outgoing<D: Disk> {
     shard: ShardId,
-    /// Made for who fetches them.
+    /// True if the files were created for this export.
     is_made: bool,
     files: Rc<Vec<Rc<ShardFile<D>>>>,
     until_ns: u64,
 }
 
 impl<D: Disk> Store<D> {
-    /// Brings all that the shard has into files, and gives the manifest that names them. They can be read until
-    /// [`read_outgoing`](Self::read_outgoing) was not asked for some minutes, or another copy begins.
+    /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them.
+    ///
+    /// The files stay readable until [`read_export`](Self::read_export) has not been called for a few
+    /// minutes, or until another export of the shard's files begins.
     pub async fn begin_outgoing(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
         self.placed().await?;
         let shard = self.shard_for_files(shard)?;
         let set = self.all_in_files(&shard).await?;
         self.hold(&shard, false, Rc::clone(&set.files), now_ns);
         let mut manifest = (*set.manifest).clone();
-        // Rows that came while the files were written are not in them, though the mark may have passed them.
+        // Rows that arrived during the flush are not in the files, even though the watermark may have passed
+        // them.
         self.note_settled(&mut manifest, self.settled(&shard, true));
         Ok(manifest.to_bytes())
     }
 
-    /// Brings all of the shard whose versions are within `span` into a file of its own, each value with its version, and gives a
-    /// manifest that names it, if there is anything. It is read as files of [`begin_outgoing`](Self::begin_outgoing) are. `token`: another
-    /// one for each call.
+    /// Writes the shard's values with versions in `span` to a temporary file, keeping their versions. Returns
+    /// an encoded manifest that lists the file, or no file if there are no such values.
+    ///
+    /// Read the file with [`read_export`](Self::read_export). `token` must be unique for each call.
     pub async fn begin_newer(
         &self,
         shard: ShardRef,
@@ -67,7 +74,7 @@ impl<D: Disk> Store<D> {
         let shard = self.shard_for_files(shard)?;
         let set = self.all_in_files(&shard).await?;
         let settled = set.manifest.settled;
-        // What has no version is older than `settled`.
+        // Rows without a version are older than `settled`.
         let is_wanted = |file: &&Rc<ShardFile<D>>| {
             let overlaps = |(min, max)| max >= span.start && min < span.end;
             settled > span.start || file.entry.versions.is_some_and(overlaps)
@@ -77,7 +84,7 @@ impl<D: Disk> Store<D> {
         if files.is_empty() {
             return Ok(manifest.to_bytes());
         }
-        // Clients need the disk, too.
+        // Leave enough disk space for client writes.
         let (free, bytes) =
             (self.free_bytes().await?, files.iter().map(|file| file.entry.bytes).sum::<u64>());
         if free / 2 < bytes {
@@ -120,7 +127,7 @@ impl<D: Disk> Store<D> {
     pub(super) async fn all_in_files(&self, shard: &Rc<Shard<D>>) -> Result<FileSet<D>> {
         let inner = &*self.0;
         let _inside = inner.structure.enter().await;
-        // One generation may be sealed already, and the other has come since.
+        // There may be two generations to flush: one already sealed, and one written since.
         for _ in 0..2 {
             if shard.needs_snapshot() {
                 self.watch(self.snapshot(shard).await)?;
@@ -140,7 +147,8 @@ impl<D: Disk> Store<D> {
         outgoing.push(Outgoing { shard: shard.id, is_made, files, until_ns: now_ns + HELD_NS });
     }
 
-    /// Bytes of one of the files. [`Error::Closed`]: they are not held any more, and the copy has to begin anew.
+    /// Reads a byte range of an exported file. Returns [`Error::Closed`] if the export has expired and must
+    /// be restarted.
     pub async fn read_outgoing(
         &self,
         shard: ShardRef,
@@ -165,12 +173,12 @@ impl<D: Disk> Store<D> {
         bytes
     }
 
-    /// Ends the copies of a dropped shard.
+    /// Cancels the exports of a dropped shard.
     pub(super) fn release_outgoing(&self, shard: ShardId) {
         self.0.outgoing.borrow_mut().retain(|held| held.shard != shard);
     }
 
-    /// Lets files go that nobody fetches any more.
+    /// Unpins the files of expired exports.
     pub(super) fn forget_outgoing(&self, now_ns: u64) {
         self.0.outgoing.borrow_mut().retain(|held| held.until_ns > now_ns);
     }

@@ -1,5 +1,5 @@
-//! Writes of the last moments, read back from the WAL. Another node may have ended in the midst of giving them to all owners of
-//! their shards: then whoever has them sees to the rest.
+//! Reads recent writes back from the WAL. A coordinator may stop after sending a write to only some replicas,
+//! in which case the replicas that have the write re-replicate it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,16 +10,18 @@ use crate::model::{Batch, Version};
 use crate::scan::request::ShardRef;
 use crate::wal::{Entry, WalReplay};
 
-/// Of a former core's WAL the writes of its last moments are kept so long, by their versions: the WAL itself goes at the start.
+/// Span of HLC time for which the last writes in an orphaned WAL are retained in memory, because that WAL is
+/// removed at startup.
 const MOMENTS_NS: u64 = 15_000_000_000;
 
 type Write = (ShardRef, Vec<u8>);
 
-/// Which records came after which clock: a pair about once a second, the oldest first.
+/// Maps HLC timestamps to the next WAL sequence number at that time. Holds about one pair per second, oldest
+/// first.
 #[derive(Debug, Default)]
 pub(super) struct Moments(VecDeque<(u64, u64)>);
 
-/// The last writes in WALs of cores that are no more, by clock.
+/// The last writes from the WALs of cores that no longer exist, keyed by HLC timestamp.
 #[derive(Debug, Default)]
 pub(super) struct Inherited(BTreeMap<u64, Vec<Write>>);
 
@@ -37,7 +39,9 @@ impl Inherited {
 }
 
 impl Moments {
-    /// `next`: the sequence of the next record. The oldest pair that is still needed stays; before the first one all is.
+    /// Records that `next` is the next sequence number at `clock`, and drops the pairs that `settled` makes
+    /// obsolete. Returns the first sequence number to retain, which is 0 until `settled` reaches the first
+    /// recorded timestamp.
     fn note(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
         if self.0.is_empty() {
             self.0.push_back((0, 0));
@@ -52,7 +56,7 @@ impl Moments {
         self.first_after(settled)
     }
 
-    /// Records before this one came before the clock.
+    /// Returns a sequence number such that all earlier records were written before `clock`.
     fn first_after(&self, clock: u64) -> u64 {
         let noted = self.0.iter().rev().find(|(noted, _)| *noted <= clock);
         noted.map_or(0, |(_, sequence)| *sequence)
@@ -60,8 +64,10 @@ impl Moments {
 }
 
 impl<D: Disk> Store<D> {
-    /// What other nodes gave lesser clocks than `settled` is with all owners: the WAL keeps what came since, also when it is in
-    /// files. Said now and then, with the clock of that moment.
+    /// Retains the WAL records written since `settled`, even if they are already in TSM files. Writes from
+    /// other nodes with lower HLC timestamps are known to be fully replicated.
+    ///
+    /// Call this periodically with the current HLC timestamp as `clock`.
     pub fn keep_since(&self, clock: u64, settled: u64) {
         if !self.0.inherited.borrow().0.is_empty() {
             self.0.inherited.borrow_mut().forget(settled);
@@ -71,7 +77,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// The writes that came since a clock, from the oldest on.
+    /// Returns a reader for the writes received since the HLC timestamp `since`, oldest first.
     pub async fn recent(&self, since: u64) -> Result<Recent<D>> {
         let inner = &*self.0;
         let (first, last) =
@@ -85,7 +91,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// See [`Store::recent`].
+/// Reads recent writes. See [`Store::wal_tail`].
 pub struct Recent<D: Disk> {
     inherited: Vec<Write>,
     replay: WalReplay<D>,
@@ -94,7 +100,8 @@ pub struct Recent<D: Disk> {
 }
 
 impl<D: Disk> Recent<D> {
-    /// The next writes whose versions are `wanted`, each with the bytes of its batch; `None`: that was all.
+    /// Returns the next writes whose versions satisfy `wanted`, as shards and encoded batches, or `None` at
+    /// the end.
     pub async fn next(&mut self, wanted: impl Fn(Version) -> bool) -> Result<Option<Vec<Write>>> {
         let mut inherited = std::mem::take(&mut self.inherited);
         inherited.retain(|(_, batch)| Batch::version_of(batch).is_some_and(&wanted));
@@ -131,13 +138,13 @@ mod tests {
     #[test]
     fn records_are_kept_until_all_that_came_with_them_is_settled() {
         let mut moments = Moments::default();
-        assert_eq!(moments.note(100, 5, 0), 0, "nobody has said anything");
+        assert_eq!(moments.note(100, 5, 0), 0, "no write is known to be replicated yet");
         assert_eq!(moments.note(200, 9, 90), 0);
-        assert_eq!(moments.note(300, 9, 150), 5, "what came between 100 and 200 may be needed");
-        assert_eq!(moments.note(400, 12, 299), 5, "the clock of a record may be older than when it came");
+        assert_eq!(moments.note(300, 9, 150), 5, "records written between 100 and 200 may be needed");
+        assert_eq!(moments.note(400, 12, 299), 5, "a record's timestamp may precede its arrival");
         assert_eq!(moments.note(500, 12, 300), 9);
         assert_eq!((moments.first_after(300), moments.first_after(600)), (9, 12));
-        assert_eq!(moments.note(600, 12, 600), 12, "an idle core keeps nothing");
+        assert_eq!(moments.note(600, 12, 600), 12, "an idle core retains nothing");
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Removes replaced files and dropped shards.
 //!
-//! 1. Nothing is removed while a query or a shard copy uses it, and a file is closed first. NFS and FUSE keep an open file under
-//!    a hidden name, and its directory cannot be removed until it is closed.
-//! 2. A failed removal loses nothing, so the store goes on taking writes. The removal is retried every [`RETRY_NS`].
-//! 3. Whatever is left at shutdown is removed by the next startup (sweep.rs, shard/directory.rs).
+//! 1. Nothing is removed while a query or an export uses it, and files are closed before removal. NFS and
+//!    FUSE keep an open file under a hidden name, which prevents removing its directory.
+//! 2. A failed removal loses no data, so the store keeps accepting writes. The removal is retried every
+//!    [`RETRY_NS`].
+//! 3. The next startup removes anything that remains at shutdown (sweep.rs, shard/directory.rs).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,10 +18,10 @@ use crate::shard::{Shard, remove_directory};
 const RETRY_NS: u64 = 10 * 1_000_000_000;
 /// A removal that keeps failing is reported again after this time.
 const REPORT_NS: u64 = 3600 * 1_000_000_000;
-/// Notices kept until they are taken; further ones are dropped.
+/// Maximum number of unread notices. Further notices are dropped.
 const NOTICES_MAX: usize = 100;
 
-/// Something that stays on disk, and that an operator should know about.
+/// Describes files that remain on disk and should be reported to the operator.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RemovalNotice {
     /// A removal failed and will be retried.
@@ -31,7 +32,7 @@ pub enum RemovalNotice {
     Orphan { path: String },
 }
 
-/// The state of the removals of one store.
+/// A store's pending removals.
 pub(super) struct Removals<D: Disk> {
     /// Dropped shards whose directories still exist.
     shards: RefCell<Vec<Rc<Shard<D>>>>,
@@ -50,10 +51,11 @@ impl<D: Disk> Default for Removals<D> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Drops a shard with all its data. Its files are removed now, or later if they are in use or the removal fails.
+    /// Drops a shard with all its data. Its files are removed now, or later if they are in use or the removal
+    /// fails.
     ///
-    /// What the WAL still holds of it is skipped at replay: `placement` says `Gone`. A shard that has moved to another node may
-    /// come back once its files are gone, and starts empty.
+    /// Replay skips the shard's remaining WAL entries because `placement` returns `Gone`. A shard that has
+    /// moved to another node may return once its files are removed, and then starts empty.
     pub async fn drop_shard(&self, shard: ShardRef) -> Result<()> {
         let inner = &*self.0;
         let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
@@ -84,7 +86,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Schedules another attempt after a removal has failed. Returns the error only if it means that the disk has failed.
+    /// Schedules a retry after a failed removal. Returns the error only if it indicates a disk failure.
     pub(super) fn retry_removal(&self, error: Error) -> Result<()> {
         if error.is_failed_write() {
             return Err(error);
@@ -101,14 +103,16 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Returns when [`Store::remove_unused`] should run next, if a removal has failed or a dropped shard is still in use.
+    /// Returns when [`Store::remove_unused`] should run next, if a removal has failed or a dropped shard is
+    /// still in use.
     pub(super) fn removal_due(&self, now_ns: u64) -> Option<u64> {
         let removals = &self.0.removals;
         let is_waiting = !removals.shards.borrow().is_empty();
         removals.retry_ns.get().or(is_waiting.then_some(now_ns.saturating_add(RETRY_NS)))
     }
 
-    /// Removes the replaced files and dropped shards that nothing uses any more. Call it inside `structure`.
+    /// Removes the replaced files and dropped shards that are no longer in use. The caller must hold
+    /// `structure_lock`.
     pub(super) async fn remove_unused(&self, now_ns: u64) -> Result<()> {
         let inner = &*self.0;
         match inner.removals.retry_ns.get() {

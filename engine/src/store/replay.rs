@@ -1,9 +1,12 @@
-//! Start: what the WALs hold that is in no file goes back into the caches, as soon as the core takes writes where it can wait for so long
-//! (backlog.rs).
+//! Replays WAL entries that are not yet in TSM files at startup. When possible, applying them is deferred
+//! until the core accepts writes (see backlog.rs).
 //!
-//! The own WAL first, then those of former cores: what was adopted from a former core's WAL before a crash is in files,
-//! and its manifest says so. Entries of shards that other cores own now are handed out, and so are those of shards the
-//! catalogue does not know yet; they stay in this core's WALs until [`Store::release_foreign`].
+//! The core's own WAL is replayed first, followed by the WALs of cores that no longer exist. This order is
+//! safe because entries adopted from such a WAL before a crash are already in files, as recorded in the
+//! manifest.
+//!
+//! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
+//! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
 use super::backlog::Found;
 use super::{EntryKind, ForeignEntry, Placement, RemovalNotice, ReplayedWal, Store};
@@ -18,11 +21,11 @@ use crate::scan::request::ShardRef;
 use crate::together::together;
 use crate::wal::{Entry, WalReplay};
 
-/// Folders read side by side: each takes a few waits for the disk, and a node may have thousands.
-/// Opening a manifest briefly takes two descriptors, so a core needs twice this many.
+/// Number of directories to read concurrently. Each takes several disk round trips, and a node may have
+/// thousands. Opening a manifest briefly takes two file descriptors, so a core needs twice this many.
 pub(super) const FOLDERS_AT_ONCE: usize = 16;
 
-/// Kind and body of an entry.
+/// Returns the kind and body of an entry.
 pub(super) fn parts<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
     match entry {
         Entry::Write { batch, .. } => (EntryKind::Write, batch),
@@ -31,7 +34,7 @@ pub(super) fn parts<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
     }
 }
 
-/// A former core's WAL, read to its end.
+/// The fully replayed WAL of a core that no longer exists.
 pub(super) struct Orphan<D: Disk> {
     wal_id: u64,
     replay: WalReplay<D>,
@@ -71,7 +74,7 @@ impl<D: Disk> Store<D> {
             self.note_replay(wal_id, replay.report());
             inner.orphans.borrow_mut().push(Orphan { wal_id, replay });
         }
-        // Entries of a former core's WAL get durable in files: this core's WAL does not have them.
+        // Entries from orphaned WALs are not in this core's WAL, so a snapshot must make them durable.
         self.snapshot_adopted().await?;
         if foreign.is_empty() {
             self.release_foreign().await?;
@@ -79,7 +82,7 @@ impl<D: Disk> Store<D> {
         Ok(foreign)
     }
 
-    /// Of all shards, before the WALs are read: their entries would ask for one after the other.
+    /// Loads all manifests concurrently. Replay would otherwise load them one at a time.
     async fn read_manifests(&self) -> Result<()> {
         let inner = &*self.0;
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
@@ -101,7 +104,8 @@ impl<D: Disk> Store<D> {
         inner.replays.borrow_mut().push(ReplayedWal { wal_id, report: report.clone() });
     }
 
-    /// Reads one WAL to its end. With `found`, what concerns this core's shards is only noted there.
+    /// Reads one WAL to its end. If `unflushed` is given, entries for this core's shards are counted there
+    /// instead of being applied.
     async fn read_wal(
         &self,
         wal_id: u64,
@@ -152,14 +156,15 @@ impl<D: Disk> Store<D> {
             }
             self.make_room().await?;
             (inner.options.on_replay)(wal_id, replay.progress());
-            // What the next segment's reading asked for goes to the disk now.
+            // Yield so that the read-ahead for the next segment is submitted to the disk.
             futures_lite::future::yield_now().await;
         }
         (inner.options.on_replay)(wal_id, replay.progress());
         Ok(replay)
     }
 
-    /// Whether an entry is in no file of its shard, and the shard still there.
+    /// Returns whether an entry must be replayed, which is the case if its shard still exists and the shard's
+    /// files do not contain it.
     pub(super) async fn is_needed(&self, shard: ShardRef, wal_id: u64, sequence: u64) -> Result<bool> {
         if self.0.dropped.borrow().contains(&shard.shard) {
             return Ok(false);
@@ -168,7 +173,7 @@ impl<D: Disk> Store<D> {
         Ok(sequence > set.manifest.replayed_up_to(wal_id))
     }
 
-    /// Reads the types of a group's fields, unless they are known.
+    /// Loads a shard group's field types unless they are already loaded.
     async fn learn_types(&self, group: ShardGroupId) -> Result<()> {
         let inner = &*self.0;
         if inner.fields.borrow().knows_group(group) {
@@ -177,7 +182,8 @@ impl<D: Disk> Store<D> {
         read_types(&inner.disk, &inner.fields, &inner.field_damages, group).await
     }
 
-    /// Applies one entry, unless the shard's files have it; hands the memory back.
+    /// Applies one entry unless the shard's files already contain it. Returns `body` so that the caller can
+    /// reuse the buffer.
     pub(super) async fn replay_entry(
         &self,
         shard: ShardRef,
@@ -203,11 +209,11 @@ impl<D: Disk> Store<D> {
                     return Ok(batch.into_bytes());
                 }
                 let shard = self.shard(shard);
-                // A batch is checked before it is logged, and then passes whole. Only the WAL of an earlier
-                // release has unchecked ones, with the rows that were rejected still in them.
+                // Batches are type-checked before they are logged, so this normally removes nothing. Only
+                // WALs from earlier releases still contain rejected rows.
                 inner.fields.borrow().admit(shard.group, &mut batch);
-                // `make_room` keeps the caches far below what a generation takes: rows it does not take now, it never
-                // took, and they were not acknowledged.
+                // `snapshot_while_over_limit` keeps the caches far below a generation's capacity. Any row
+                // that the cache rejects now was also rejected originally, and was never acknowledged.
                 let batch = shard.without_deleted(batch);
                 shard.insert(&batch, wal_id, sequence);
                 self.charge(&shard);
@@ -230,8 +236,10 @@ impl<D: Disk> Store<D> {
         Ok(body)
     }
 
-    /// A WAL need not fit into the cache: snapshots the largest shard when it does not. Only when all entries of a
-    /// sequence are applied: a manifest says of whole sequences that they are in files.
+    /// Snapshots the largest shards until the caches are within their limit, because a WAL may be larger than
+    /// the caches.
+    ///
+    /// Call this only between records. A manifest can only mark whole records as flushed.
     pub(super) async fn make_room(&self) -> Result<()> {
         let inner = &*self.0;
         let bytes_max = inner.pools.write.max().min(CACHE_GENERATION_BYTES_MAX) / 2;
@@ -243,7 +251,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// The highest sequence of a WAL that any manifest of this core names.
+    /// Returns the highest sequence number of a WAL that any of this core's manifests refers to.
     async fn highest_known(&self, wal_id: u64) -> Result<u64> {
         let inner = &*self.0;
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
@@ -265,7 +273,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Takes over entries another core found for shards of this one. Durable when it answers.
+    /// Durably applies entries that another core found for this core's shards.
     pub async fn adopt(&self, entries: Vec<ForeignEntry>) -> Result<()> {
         self.place().await;
         self.placed().await?;
@@ -286,7 +294,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Writes what a shard has in its cache to files, and lets go of it: whoever owns it will find them.
+    /// Snapshots a shard and unloads it. Its future owner will find the files.
     async fn leave_in_files(&self, shard: ShardRef) -> Result<()> {
         let known = self.0.shards.borrow().get(&shard.shard).cloned();
         let Some(shard) = known else { return Ok(()) };
@@ -298,7 +306,8 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// All owners have adopted what this core's WALs held for them: lets the old WALs go.
+    /// Releases the foreign entries and retires the orphaned WALs. Call this after all owning cores have
+    /// adopted their entries.
     pub async fn release_foreign(&self) -> Result<()> {
         let inner = &*self.0;
         let shards: Vec<ShardId> = inner.foreign_shards.take();

@@ -1,7 +1,7 @@
-//! All files are read again now and then, when there is nothing else to do, and what is damaged is told.
+//! Periodically rereads all files to detect corruption, when there is no other background work.
 //!
-//! A round goes through the files of all shards there are when it begins, slowly: for every piece it waits as long as its
-//! bytes take at [`BYTES_PER_SECOND`].
+//! A scrub covers the shards that exist when it starts. It pauses after each chunk to limit its rate to
+//! [`BYTES_PER_SECOND`].
 
 use std::collections::VecDeque;
 
@@ -12,24 +12,26 @@ use crate::model::ShardId;
 use crate::scan::request::ShardRef;
 use crate::tsm::Scrub;
 
-/// A terabyte a core takes three days; it costs a core about a hundredth of its time.
+/// At this rate a core scrubs a terabyte in three days, using about 1% of its time.
 const BYTES_PER_SECOND: u64 = 4 << 20;
-/// What a piece counts for at least.
+/// Smaller chunks count as this size for rate limiting.
 const PIECE_BYTES_MIN: u64 = 4 << 10;
-/// Nanoseconds, about, that looking a shard's files up takes.
+/// Approximate cost of looking up a shard's files.
 const LOOKED_UP_NS: u64 = 1_000;
-/// The first round begins so long after the start: there is other work then.
+/// Delay before the first scrub, because the core is busy after startup.
 const FIRST_NS: u64 = 3600 * 1_000_000_000;
-/// Damages kept until somebody takes them; beyond it they are only counted. A disk that is going to pieces has thousands.
+/// Maximum number of unread corruption errors. Further errors are only counted, because a failing disk can
+/// produce thousands.
 const DAMAGES_MAX: usize = 100;
 
-/// The round under way, and the time of the next.
+/// The progress of the current scrub and the time of its next step.
 pub(super) struct Scrubbing<D: Disk> {
-    /// When the next piece is due; `None` before the first look.
+    /// When the next chunk is due. `None` before the first call to `scrub`.
     due_ns: Option<u64>,
     is_running: bool,
     shards: Vec<ShardId>,
-    /// Ids of the files of the shard at hand: held themselves, they would stay on the disk after a merge.
+    /// IDs of the current shard's remaining files. Holding the files themselves would keep them on disk after
+    /// a compaction.
     files: Vec<u64>,
     shard: Option<ShardId>,
     file: Option<Scrub<D>>,
@@ -44,19 +46,20 @@ impl<D: Disk> Default for Scrubbing<D> {
 }
 
 impl<D: Disk> Store<D> {
-    /// When the next piece is due; `None`: never.
+    /// Returns when the next chunk is due, or `None` if no scrub is scheduled.
     pub(super) fn scrub_due(&self) -> Option<u64> {
         self.0.scrubbing.borrow().due_ns
     }
 
-    /// Checks a piece, when one is due.
+    /// Verifies the next chunk if it is due. Returns whether it was due.
     pub(super) async fn scrub(&self, now_ns: u64) -> bool {
         let inner = &*self.0;
         let interval_ns = inner.options.scrub_interval_ns;
         if interval_ns == 0 {
             return false;
         }
-        // Only background steps come here, one at a time; what a dropped one has taken along begins anew in the next round.
+        // Only background steps call this, one at a time. If a step is canceled, the state is lost and the
+        // next scrub starts from the beginning.
         let mut scrubbing = inner.scrubbing.take();
         let due_ns = *scrubbing.due_ns.get_or_insert(now_ns.saturating_add(FIRST_NS.min(interval_ns)));
         let is_due = now_ns >= due_ns;
@@ -75,7 +78,7 @@ impl<D: Disk> Store<D> {
         is_due
     }
 
-    /// The next piece of the round; `None` at its end.
+    /// Verifies the next chunk and returns its size, or `None` when the scrub is complete.
     async fn scrub_piece(&self, scrubbing: &mut Scrubbing<D>) -> Option<Result<u64>> {
         let inner = &*self.0;
         if !scrubbing.is_running {
@@ -97,7 +100,7 @@ impl<D: Disk> Store<D> {
             }
             // There may be thousands of shards without files.
             inner.pace.spent(LOOKED_UP_NS).await;
-            // What was dropped or merged meanwhile is passed over.
+            // Skip shards and files that were dropped or compacted since the scrub began.
             let shard = scrubbing.shard.and_then(|shard| inner.shards.borrow().get(&shard).cloned());
             let Some(shard) = shard else {
                 scrubbing.files.clear();
@@ -119,7 +122,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Nanoseconds to wait until the next piece.
+    /// Records the result for a chunk and returns the nanoseconds to wait before the next one.
     fn note_piece(&self, scrubbing: &mut Scrubbing<D>, checked: Result<u64>) -> u64 {
         let mut stats = self.0.stats.borrow_mut();
         let bytes = match checked {
@@ -136,7 +139,7 @@ impl<D: Disk> Store<D> {
         bytes.max(PIECE_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
     }
 
-    /// Shards in whose files damage was found since the last call, by whoever read them.
+    /// Returns the shards in which any reader has found a corrupt file since the last call.
     pub fn take_damaged(&self) -> Vec<ShardRef> {
         let (files, shards) = (self.0.block_cache.take_damaged(), self.0.shards.borrow());
         let is_damaged =
@@ -145,7 +148,7 @@ impl<D: Disk> Store<D> {
         damaged.map(|shard| ShardRef { shard: shard.id, group: shard.group }).collect()
     }
 
-    /// The next damage that was found and not taken yet.
+    /// Removes and returns the oldest unread error found by scrubbing.
     pub fn take_scrub_damage(&self) -> Option<Error> {
         self.0.scrubbing.borrow_mut().damages.pop_front()
     }

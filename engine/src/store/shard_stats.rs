@@ -1,4 +1,4 @@
-//! What single shards hold.
+//! Per-shard statistics.
 
 use super::Store;
 use crate::disk::Disk;
@@ -8,11 +8,11 @@ use crate::pace::Pace;
 use crate::scan::request::ShardRef;
 use crate::stats::{ShardStats, ShardsStats};
 
-/// Nanoseconds, about, that the name of a measurement takes.
+/// Approximate cost of hashing and recording one measurement name.
 const NAME_NS: u64 = 100;
 
 impl<D: Disk> Store<D> {
-    /// Of each of these shards; those that are dropped meanwhile are left out. Opens their files.
+    /// Returns statistics for `shards`, skipping dropped ones. Opens their files.
     pub async fn shard_stats(&self, shards: &[ShardRef]) -> Result<ShardsStats> {
         let inner = &*self.0;
         self.placed().await?;

@@ -1,9 +1,11 @@
-//! Start: folders that no shard has any more are removed.
+//! Removes the directories of dropped shards at startup.
 //!
-//! They stay when the power goes between the decision to drop a shard and its removal; a group's field types stay until
-//! the next start after its last shard is gone. A folder is removed only when the catalogue says so in two ways: it does
-//! not list it as live, and it has once given its number out. A catalogue that is lost, or older than the data, takes
-//! nothing with it. Files that the engine did not create stay, and so does the directory that holds them.
+//! Such a directory remains if power is lost between dropping a shard and removing its files. A shard group's
+//! field types remain until the first startup after its last shard is gone.
+//!
+//! A directory is removed only if the cluster metadata has allocated its ID and no longer lists it as live.
+//! Lost or outdated metadata therefore never causes data to be deleted. Files that the engine did not create
+//! are left in place, along with their directory.
 
 use hashbrown::HashMap;
 
@@ -16,26 +18,26 @@ use crate::model::{ShardGroupId, ShardId};
 use crate::shard::remove_directory;
 use crate::together::together;
 
-/// What the catalogue knows about folders.
+/// The shards that should exist on this node, according to the cluster metadata.
 #[derive(Debug, Clone, Default)]
 pub struct LiveShards {
-    /// Every live group of the node with its shards, whichever core they are on.
+    /// Every live shard group on the node, with its shards on all cores.
     pub groups: HashMap<ShardGroupId, Vec<ShardId>>,
-    /// The highest numbers ever given out.
+    /// The highest shard group ID and shard ID ever allocated.
     pub last_group: ShardGroupId,
     pub last_shard: ShardId,
 }
 
-/// What a sweep did.
+/// The result of [`Store::sweep`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Swept {
-    /// Folders removed, each a shard or a whole group.
+    /// The shard and shard group directories that were removed.
     pub removed: Vec<String>,
-    /// Folders with numbers the catalogue never gave out; they are left alone.
+    /// Directories whose IDs the cluster metadata never allocated. They are left alone.
     pub unknown: Vec<String>,
-    /// Directories that stay because they hold foreign files.
+    /// Directories that remain because they contain files that the engine did not create.
     pub foreign: Vec<String>,
-    /// Why directories could not be removed. The next startup tries again.
+    /// Errors from directories that could not be removed. The next startup tries again.
     pub failed: Vec<Error>,
 }
 
@@ -50,13 +52,14 @@ impl Swept {
 }
 
 impl<D: Disk> Store<D> {
-    /// Removes what is left of dropped shards, in the groups whose registrar this core is. Only before anybody writes.
+    /// Removes the remains of dropped shards in the groups for which this core is the field type authority.
+    /// Call this only before the first write.
     pub async fn sweep(&self, live: &LiveShards) -> Result<Swept> {
         let inner = &*self.0;
         let mut swept = Swept::default();
         let mut kept = Vec::new();
         for entry in inner.disk.list("data").await? {
-            // Folders are named by plain numbers; all else is not ours.
+            // The engine names its directories with plain numbers. Ignore everything else.
             let Some(group) = number_of(&entry.name).filter(|_| entry.is_dir).map(ShardGroupId) else {
                 continue;
             };
@@ -98,7 +101,7 @@ impl<D: Disk> Store<D> {
         remove_own_files(disk, folder, |_| false).await
     }
 
-    /// `shards`: those of the group that are live.
+    /// Removes the directories in a shard group that do not belong to the live `shards`.
     async fn sweep_group(
         &self,
         folder: &str,
@@ -122,14 +125,14 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Whether there is any group's folder at all.
+    /// Returns whether any shard group directory exists.
     pub async fn has_data(&self) -> Result<bool> {
         let entries = self.0.disk.list("data").await?;
         Ok(entries.iter().any(|entry| entry.is_dir && number_of(&entry.name).is_some()))
     }
 }
 
-/// The number a folder is named by, if it is written as this crate writes it.
+/// Parses a directory name as an ID. Accepts only the canonical decimal form that this crate writes.
 fn number_of(name: &str) -> Option<u64> {
     name.parse().ok().filter(|number: &u64| number.to_string() == name)
 }

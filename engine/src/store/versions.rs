@@ -1,17 +1,23 @@
-//! Which write of a point wins where other nodes have copies of shards, and a batch or a delete may come late.
+//! Resolves conflicting writes to replicated shards, where batches and deletes can arrive out of order.
 //!
-//! The greater version does, whatever came first, and a delete is about older rows alone. While other nodes may still send
-//! something older than the *mark* ([`Store::set_mark`]), rows say which batch brought them: in caches by its number, in files by
-//! columns of versions (`model/versions.rs`). A snapshot waits a little for the mark, so that most files have none. Without
-//! peers the mark is the end of time: what comes is newer than all there is, and no row has a version.
+//! The higher version wins regardless of arrival order, and a delete affects only rows with lower versions.
+//! The *watermark* ([`Store::set_watermark`]) is the lowest version that may still arrive. Rows at or above
+//! it must record their version: as a batch number in a cache, or in version columns in a file
+//! (`model/versions.rs`). A snapshot briefly waits for the watermark to advance, so most files need no
+//! version columns. On a node without peers the watermark is infinite, every write is newer than all stored
+//! data, and no row has a version.
 //!
-//! Rows of a file that have no version count as newer than the file's *floor*: the greatest version that rows of older files
-//! have. Of two rows without a version the one in the newer file, or the cache, is the newer one. So a row may go into a file
-//! without its version when that is not below the floor, and less than
-//! * the mark, and the versions of rows that come into files later, or would again after a restart;
-//! * the versions that rows of newer files have.
+//! A file's *floor* is the highest version stored in any older file. Rows without a version count as newer
+//! than their file's floor. If neither of two rows has a version, the one in the cache or the newer file
+//! wins. A file may therefore omit a row's version if it is at least the floor and is lower than all of
+//! these:
 //!
-//! What a row without a version is older than can come no more; and what has one and is older stands below the floor.
+//! * the watermark and the versions of rows that will be flushed later, including after a replay (the lowest
+//!   of these is the shard's *settled version*);
+//! * the versions stored in newer files.
+//!
+//! As a result, any versioned row that is older than an unversioned row is at or below the floor, and no
+//! other older row can still arrive.
 
 use std::ops::Range;
 
@@ -26,15 +32,18 @@ use crate::model::{Batch, BatchBuilder, ShardId, TimeRange, Version};
 use crate::scan::request::ShardRef;
 use crate::shard::{FileSet, Shard, Unfinished};
 
-/// The mark of a node without peers.
+/// The watermark of a node without peers.
 pub const MARK_ALONE: u64 = u64::MAX;
 
-/// Of the bytes at which a cache is written to a file, how many more it may take while it waits for the mark: a half.
+/// While waiting for the watermark, the caches may exceed the snapshot threshold by the threshold divided by
+/// this.
 const WAITING_PART: u64 = 2;
 
 impl<D: Disk> Store<D> {
-    /// All batches and deletes whose versions have a lesser clock than this are here, and answered; [`MARK_ALONE`] when no
-    /// other node sends any more. It starts as the options say.
+    /// Sets the replication watermark. All batches and deletes with a lower HLC timestamp must have been
+    /// received and acknowledged. Pass [`STANDALONE_WATERMARK`] if no other node sends writes any more.
+    ///
+    /// The initial value comes from [`StoreOptions`](super::StoreOptions).
     pub fn set_mark(&self, mark: u64) {
         let inner = &*self.0;
         let before = inner.mark.replace(mark);
@@ -55,13 +64,13 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Since the start.
+    /// Returns the number of values written since startup.
     pub fn values_written(&self) -> u64 {
         self.0.stats.borrow().values_written
     }
 
-    /// Shards of which older rows are still to come, as files of another node ([`Store::take_copy`]): until then every row keeps its
-    /// version, and every delete is remembered.
+    /// Sets the shards that are still waiting for older rows from another replica
+    /// ([`Store::import_replica`]). These shards retain all row versions and all tombstones.
     pub fn set_joining(&self, joining: HashSet<ShardId>) {
         let before = self.0.joining.replace(joining);
         self.let_back();
@@ -73,7 +82,8 @@ impl<D: Disk> Store<D> {
         self.0.background.raise();
     }
 
-    /// Shards that left this node and join it again take writes when nothing is left of what was here before.
+    /// Lets shards that are moving back to this node accept writes once their previous files have been
+    /// removed.
     pub(super) fn let_back(&self) {
         let inner = &*self.0;
         let (joining, mut removed) = (inner.joining.borrow(), inner.removed.borrow_mut());
@@ -86,14 +96,16 @@ impl<D: Disk> Store<D> {
         self.0.mark.get() != MARK_ALONE
     }
 
-    /// The least version that may still come. What waits for its place since the start counts as not here.
+    /// Returns the lowest version that may still arrive. Entries in the startup backlog count as not yet
+    /// arrived.
     pub(super) fn mark(&self) -> Version {
         let inner = &*self.0;
         let is_complete = !self.has_peers() || !inner.backlog.borrow().is_open();
         if is_complete { (inner.mark.get(), 0) } else { (0, 0) }
     }
 
-    /// No row of a lesser version comes into a file later than what is written now; `with_sealed`: the sealed generation does.
+    /// Returns the shard's settled version. No row with a lower version will be flushed after the file that
+    /// is being written now. Set `with_sealed` if the sealed generation will be flushed later than that file.
     pub(super) fn settled(&self, shard: &Shard<D>, with_sealed: bool) -> Version {
         if self.0.joining.borrow().contains(&shard.id) {
             return (0, 0);
@@ -101,7 +113,7 @@ impl<D: Disk> Store<D> {
         shard.version_min(with_sealed).map_or(self.mark(), |version| version.min(self.mark()))
     }
 
-    /// The versions that the file may leave out which this plan makes.
+    /// Returns the range of row versions that the output of `plan` may omit.
     pub(super) fn settled_for_merge(&self, shard: &Shard<D>, set: &FileSet<D>, plan: Plan) -> Range<Version> {
         let files = &set.manifest.files;
         let newer = files[plan.start + plan.count..].iter().filter_map(|file| file.versions);
@@ -109,20 +121,21 @@ impl<D: Disk> Store<D> {
         floor_of(&files[..plan.start])..settled
     }
 
-    /// Whether a sealed generation is better written a little later, when its rows need no versions any more.
+    /// Returns whether to delay a snapshot until the watermark passes the sealed generation, so that the file
+    /// can omit row versions.
     pub(super) fn waits_for_mark(&self, shard: &Shard<D>, bytes: u64, bytes_max: u64) -> bool {
         shard.sealed_version_max().is_some_and(|version| version >= self.mark())
             && bytes < bytes_max.saturating_add(bytes_max / WAITING_PART)
     }
 
-    /// Entries of a record enter the caches one by one, and a snapshot may run in between: then the record is not in the
-    /// files yet, and a replay must go through it again.
+    /// Returns the WAL record that is currently being applied, if any. Its entries reach the caches one at a
+    /// time, so a snapshot taken now may contain only some of them, and replay must apply the record again.
     pub(super) fn unfinished(&self) -> Option<Unfinished> {
         let (sequence, version_min) = self.0.applying.get()?;
         Some(Unfinished { wal_id: self.0.options.wal_id, sequence, version_min })
     }
 
-    /// Reads of the shards of some writes, once, what files they have: only that says what has been here.
+    /// Loads the manifests of the shards in `writes`, which `is_duplicate` depends on.
     pub(super) async fn know_files(&self, writes: &[ShardWrite]) -> Result<()> {
         for write in writes.iter().filter(|_| self.has_peers()) {
             let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
@@ -133,8 +146,9 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Whether a write that comes has been here before, as one does that was sent twice. What it was compared with then may be gone:
-    /// it must not be compared again.
+    /// Returns whether a write has already been received, for example because it was sent twice. A duplicate
+    /// must not be applied again, because the versions and tombstones that it was originally resolved against
+    /// may be gone.
     pub(super) fn has_been_here(&self, write: &ShardWrite) -> bool {
         let version = write.batch.version();
         let in_files = || {
@@ -152,20 +166,22 @@ impl<D: Disk> Store<D> {
             || shard.is_some_and(|shard| !shard.deletes_behind(write.batch.version()).is_empty())
     }
 
-    /// All of a lesser version that belongs into the shard has been there, and may have lost its versions in the files.
+    /// Returns the settled version in the shard's manifest. The shard has received all writes below it, and
+    /// its files may omit their versions.
     pub async fn settled_in(&self, shard: ShardRef) -> Result<Version> {
         let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
         Ok(shard.file_set(&inner.disk, &inner.block_cache).await?.manifest.settled)
     }
 
-    /// The manifest's files lack versions before this one.
+    /// Records in the manifest that its files may omit versions below `settled`.
     pub(super) fn note_settled(&self, manifest: &mut Manifest, settled: Version) {
         if self.has_peers() {
             manifest.settled = manifest.settled.max(settled);
         }
     }
 
-    /// Lets deletes go that mask no file, once none of the rows can come that they are about; whether there were any.
+    /// Removes tombstones that mask no file and can no longer match a late write. Returns whether any were
+    /// removed.
     pub(super) fn forget_deletes(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
         let (settled, before) = (self.settled(shard, true), manifest.tombstones.len());
         self.note_settled(manifest, settled);
@@ -176,14 +192,14 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// The floor of a file that follows these.
+/// Returns the floor for a file that is newer than all of `older`.
 pub(super) fn floor_of(older: &[FileEntry]) -> Version {
     let versions = older.iter().flat_map(|file| [Some(file.floor), file.versions.map(|(_, max)| max)]);
     versions.flatten().max().unwrap_or_default()
 }
 
 impl<D: Disk> Shard<D> {
-    /// A batch without the rows that were deleted before it came, by deletes that are newer.
+    /// Removes from `batch` the rows that match a newer delete that arrived earlier.
     pub(super) fn without_deleted(&self, batch: Batch) -> Batch {
         let version = batch.version();
         let deletes = self.deletes_behind(version);
@@ -201,7 +217,7 @@ impl<D: Disk> Shard<D> {
         if batch.rows().all(|row| is_left(row.series, row.timestamp)) {
             return batch;
         }
-        // Series and shapes keep their positions: what is known of them by position still holds.
+        // Keep series and shapes at their original indexes, so that data keyed by index stays valid.
         let mut left = BatchBuilder::new();
         for series in 0..batch.series_count() as u32 {
             let (hash, key) = keys.get(series);
