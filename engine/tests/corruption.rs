@@ -1,4 +1,5 @@
-//! Flips bytes of TSM files and cuts them: damage is reported with file and offset, or harmless; never served.
+//! Flips bits in TSM files and truncates them. Corruption must either be harmless or be reported with its
+//! file and offset. Corrupt data must never be returned.
 
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
@@ -9,7 +10,7 @@ use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
 
 use crate::tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
 
-/// Everything the file says, or the damage.
+/// Reads the entire file.
 fn read(disk: &SimDisk) -> Result<Contents, Error> {
     block_on(async {
         let reader = TsmReader::open(disk, PATH, BlockCache::new(1 << 20)).await?;
@@ -17,11 +18,12 @@ fn read(disk: &SimDisk) -> Result<Contents, Error> {
     })
 }
 
-/// `what` has been done to the file: it reads as before, or the damage is named.
+/// Asserts that the file reads as `want` or is reported as corrupt, and returns true in the second case.
+/// `what` describes the modification.
 fn check(disk: &SimDisk, want: &Contents, what: &str) -> bool {
     match read(disk) {
         Ok(found) => {
-            assert!(found == *want, "{what}: other contents are served");
+            assert!(found == *want, "{what}: read returned wrong contents");
             false
         }
         Err(Error::Corrupted { file, .. }) => {
@@ -34,11 +36,11 @@ fn check(disk: &SimDisk, want: &Contents, what: &str) -> bool {
 
 #[test]
 fn every_flipped_byte_is_named_or_harmless() {
-    // Cold files differ in their columns only: a part of their bytes is enough.
+    // Cold files differ only in their column encoding, so a sample of their bytes is enough.
     for (temperature, step) in [(Temperature::Hot, 1), (Temperature::Cold, 7)] {
         let disk = disk();
         write(&disk, temperature);
-        let (want, length) = (read(&disk).expect("whole"), file_bytes(&disk).len());
+        let (want, length) = (read(&disk).expect("file is intact"), file_bytes(&disk).len());
         let mut harmless = 0;
         for at in (0..length).step_by(step) {
             let mask = 1 << (at % 8);
@@ -46,7 +48,7 @@ fn every_flipped_byte_is_named_or_harmless() {
             harmless += usize::from(!check(&disk, &want, &format!("byte {at} ^ {mask:#x}")));
             disk.flip(PATH, at, mask);
         }
-        // Only the zeros before the footer and the head's magic are read by nobody.
+        // Only the padding before the footer and the magic number in the header are never read.
         assert!(harmless < 4096, "{harmless} of {length} bytes are not covered");
     }
 }
@@ -55,14 +57,17 @@ fn every_flipped_byte_is_named_or_harmless() {
 fn every_cut_is_named() {
     let disk = disk();
     write(&disk, Temperature::Hot);
-    let (want, bytes) = (read(&disk).expect("whole"), file_bytes(&disk));
+    let (want, bytes) = (read(&disk).expect("file is intact"), file_bytes(&disk));
     for length in (0..bytes.len()).step_by(3) {
         disk.put_file(PATH, bytes[..length].to_vec());
-        assert!(check(&disk, &want, &format!("cut to {length}")), "cut to {length} is not noticed");
+        assert!(
+            check(&disk, &want, &format!("truncated to {length}")),
+            "truncation to {length} was not detected"
+        );
     }
 }
 
-/// Pieces of a file, and how many are damaged.
+/// Scrubs a file and returns the total number of chunks and the number of corrupt chunks.
 async fn scrubbed(reader: TsmReader<SimDisk>) -> (usize, usize) {
     let (mut scrub, pace) = (Scrub::new(reader), Pace::new());
     let (mut pieces, mut damaged) = (0, 0);
@@ -81,8 +86,9 @@ fn a_scrub_finds_each_damage_and_goes_on_behind_it() {
     let mut found = 0;
     for at in (0..length - 4096).step_by(97) {
         block_on(async {
-            // Opened before the damage: what a scrub is for.
-            let reader = TsmReader::open(&disk, PATH, BlockCache::new(1 << 20)).await.expect("whole");
+            // Open the file before corrupting it, which is the case that scrubbing exists for.
+            let reader =
+                TsmReader::open(&disk, PATH, BlockCache::new(1 << 20)).await.expect("file is intact");
             disk.flip(PATH, at, 0x10);
             let (pieces, damaged) = scrubbed(reader.clone()).await;
             disk.flip(PATH, at, 0x10);
@@ -93,7 +99,7 @@ fn a_scrub_finds_each_damage_and_goes_on_behind_it() {
     }
     assert!(found > 20, "{found} found");
     block_on(async {
-        let reader = TsmReader::open(&disk, PATH, BlockCache::new(0)).await.expect("whole");
+        let reader = TsmReader::open(&disk, PATH, BlockCache::new(0)).await.expect("file is intact");
         assert_eq!(scrubbed(reader).await.1, 0);
     });
 }

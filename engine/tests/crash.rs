@@ -1,7 +1,7 @@
-//! The power goes at every change of the disk under a small workload; the store is opened again.
+//! Simulates power loss at every disk operation of a small workload, then reopens the store.
 //!
-//! What was acknowledged is there, what was not is there whole or not at all, and nothing else is. A second cut during
-//! the replay changes nothing of it.
+//! Acknowledged writes must survive. Unacknowledged writes must be fully present or fully absent, and no
+//! other data may appear. A second power loss during replay must not change the result.
 
 use std::cell::RefCell;
 
@@ -11,10 +11,10 @@ use tidemark_engine::disk::sim::{SimDisk, Stopped};
 use crate::support::workload::{Known, possible, workload};
 use crate::support::{Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write_to};
 
-/// Changes of the disk from a start until everything is in files, about.
+/// Approximate number of disk changes from startup until all data is in TSM files.
 const STARTS_CHANGES: u64 = 25;
 
-/// A whole life of a store.
+/// Opens a store, runs the workload, and closes the store.
 async fn life(disk: &SimDisk, known: &RefCell<Known>) -> tidemark_engine::Result<()> {
     let store = open(disk, options(0, &[0])).await?;
     crate::support::beside(&store, async {
@@ -24,7 +24,8 @@ async fn life(disk: &SimDisk, known: &RefCell<Known>) -> tidemark_engine::Result
     .await
 }
 
-/// A life that ends with this change of its disk, and what the outside knows of it.
+/// Runs the workload until the disk stops at `change`. Returns the disk and the history that the client
+/// observed.
 fn life_until(change: u64) -> (SimDisk, Known) {
     let disk = SimDisk::new(change + 7);
     disk.stop_at_change(change, Stopped::Hangs);
@@ -42,14 +43,14 @@ fn life_until(change: u64) -> (SimDisk, Known) {
 fn a_power_cut_at_any_change_loses_nothing_acknowledged_and_invents_nothing() {
     let disk = SimDisk::new(1);
     let known = RefCell::default();
-    block_on(life(&disk, &known)).expect("the whole workload");
+    block_on(life(&disk, &known)).expect("workload completes");
     let changes = disk.changes();
-    assert!(changes > 60, "{changes} changes are too few to mean anything");
+    assert!(changes > 60, "the workload made only {changes} disk changes");
     for change in 0..changes {
         let (disk, known) = life_until(change);
         let possible = possible(&known);
         let mut disk = disk.crash();
-        // The second cut comes somewhere in the replay.
+        // Lose power again during replay.
         let replaying = disk.clone();
         replaying.stop_at_change(change % 5, Stopped::Hangs);
         block_on(or(
@@ -59,23 +60,31 @@ fn a_power_cut_at_any_change_loses_nothing_acknowledged_and_invents_nothing() {
             replaying.stopped(),
         ));
         disk = disk.crash();
-        let store = block_on(open(&disk, options(0, &[0]))).expect("opens after the cut");
+        let store = block_on(open(&disk, options(0, &[0]))).expect("store opens after power loss");
         let held = run(&store, async {
             let held = tidy(read_all(&store).await.expect("reads"));
             settle(&store, 100 * SECOND).await.expect("settles");
-            assert_eq!(tidy(read_all(&store).await.expect("reads")), held, "settling changed what is there");
+            assert_eq!(
+                tidy(read_all(&store).await.expect("reads")),
+                held,
+                "background work changed the data"
+            );
             held
         });
-        assert!(possible.contains(&held), "cut at change {change}: {held:?} is none of {possible:?}");
+        assert!(
+            possible.contains(&held),
+            "power loss at change {change}: {held:?} is not one of {possible:?}"
+        );
     }
 }
 
-/// What a killed process wrote can be read by the next one, durable or not: that must not build on what may still vanish.
+/// After a kill, the next process can read data that was never synced. It must not rely on that data, which a
+/// power loss can still erase.
 #[test]
 fn a_power_cut_soon_after_a_kill_loses_nothing_acknowledged_and_nothing_is_taken_for_damage() {
     let disk = SimDisk::new(1);
-    block_on(life(&disk, &RefCell::default())).expect("the whole workload");
-    // Every change, thrice; the cuts are spread over what a start does.
+    block_on(life(&disk, &RefCell::default())).expect("workload completes");
+    // Kill three times at each change, spreading the power losses over the recovery.
     for (round, change) in (0..3 * disk.changes()).map(|run| (run % 3, run / 3)) {
         let cut = (change * 3 + round * 8) % STARTS_CHANGES;
         let (disk, known) = life_until(change);
@@ -89,17 +98,17 @@ fn a_power_cut_soon_after_a_kill_loses_nothing_acknowledged_and_nothing_is_taken
             },
             disk.stopped(),
         ));
-        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens after the cut");
-        let when = format!("killed at change {change}, cut at {cut} after that");
-        assert!(store.replays().iter().all(|wal| wal.report.damages.is_empty()), "{when}: damage");
-        assert!(store.take_damages().is_empty(), "{when}: damaged types");
+        let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("store opens after power loss");
+        let when = format!("killed at change {change}, power loss {cut} changes later");
+        assert!(store.replays().iter().all(|wal| wal.report.damages.is_empty()), "{when}: WAL is corrupt");
+        assert!(store.take_damages().is_empty(), "{when}: field types are corrupt");
         let held = run(&store, async { tidy(read_all(&store).await.expect("reads")) });
         let possible = possible(&known);
-        assert!(possible.contains(&held), "{when}: {held:?} is none of {possible:?}");
+        assert!(possible.contains(&held), "{when}: {held:?} is not one of {possible:?}");
     }
 }
 
-/// Everything written with two cores' WALs is there for one core, and the other way round.
+/// Data written by two cores is readable after restarting with one core, and vice versa.
 #[test]
 fn another_number_of_cores_finds_everything() {
     use std::rc::Rc;
@@ -123,7 +132,7 @@ fn another_number_of_cores_finds_everything() {
             let mut stores: Vec<Store<SimDisk>> = Vec::new();
             let mut foreign = Vec::new();
             for core in 0..cores {
-                // Of the two WALs there may be, each is read by one core.
+                // There are at most two WALs, and exactly one core replays each.
                 let wals: Vec<u64> = (0..2).filter(|wal| wal % cores == core).collect();
                 let (store, entries) =
                     Store::open(disk.clone(), options_of(core, cores, &wals)).await.expect("opens");
@@ -144,7 +153,7 @@ fn another_number_of_cores_finds_everything() {
                 }
             }
             assert_eq!(tidy(held), tidy(model.clone()), "round {round}");
-            // New values for old times: a replay in the wrong order would show.
+            // Overwrite existing timestamps, so that replaying in the wrong order gives wrong values.
             let points: Vec<Point> = (0..40)
                 .map(|n| Point {
                     measurement: 0,

@@ -1,6 +1,8 @@
-//! Any file of a store is damaged at rest: the damage is named, or harmless; what is read is never wrong.
+//! Corrupts each file of a stopped store. The corruption must be reported or harmless, and reads must never
+//! return wrong values.
 //!
-//! The files alone have their own tests (journal, corruption.rs, manifest.rs): here it is what the store makes of them.
+//! Each file format has its own tests (journal, corruption.rs, manifest.rs). These tests cover how the store
+//! reacts.
 
 use std::cell::RefCell;
 
@@ -11,27 +13,28 @@ use tidemark_engine::{Error, Result};
 use crate::support::workload::{Known, possible, workload};
 use crate::support::{Model, beside, open, options, read_all, run, tidy};
 
-/// What a store finds on a disk.
+/// The result of opening and reading a corrupted store.
 #[derive(Debug)]
 enum Found {
-    /// Everything, and not a word.
+    /// All data was read and no corruption was reported.
     All,
-    /// Less or all, with the damages named.
+    /// Corruption was reported, and some data may be missing.
     Named,
-    /// No start, or no answer, naming the file.
+    /// Opening or reading failed with an error that identifies the file.
     Refused,
 }
 
-/// A disk as a killed store leaves it: rows in the WAL, in files, tombstones, field types.
+/// Returns the disk of a killed store and its expected contents. The disk has rows in the WAL and in files,
+/// tombstones, and field types.
 fn left_behind() -> (SimDisk, Model) {
     let disk = SimDisk::new(3);
     let known = RefCell::new(Known::default());
     block_on(async {
         let store = open(&disk, options(0, &[0])).await.expect("opens");
-        beside(&store, workload(&store, &known)).await.expect("the whole load");
+        beside(&store, workload(&store, &known)).await.expect("workload completes");
     });
     let mut contents = possible(&known.borrow());
-    assert_eq!(contents.len(), 2, "with and without what was not sent");
+    assert_eq!(contents.len(), 2, "expected states with and without the unacknowledged operation");
     (disk.kill(), contents.remove(0))
 }
 
@@ -41,12 +44,12 @@ fn read(disk: &SimDisk) -> Result<(Model, Vec<String>)> {
     let (replays, types) = (store.replays(), store.take_damages());
     let damages = replays.iter().flat_map(|wal| &wal.report.damages).chain(&types);
     let mut named: Vec<String> = damages.map(|damage| damage.file.clone()).collect();
-    // The very last record is taken for one that was never whole, and named as that.
+    // Corruption in the last record looks like a torn write and is reported as one.
     named.extend(replays.iter().filter_map(|wal| Some(wal.report.torn.as_ref()?.0.clone())));
     Ok((tidy(model), named))
 }
 
-/// A copy of a disk with one file replaced.
+/// Builds a disk from `files`, with the file at `path` replaced.
 fn with_file(files: &[(String, Vec<u8>)], path: &str, bytes: Vec<u8>) -> SimDisk {
     let disk = SimDisk::new(1);
     for (known, bytes) in files {
@@ -61,7 +64,7 @@ fn check(files: &[(String, Vec<u8>)], path: &str, bytes: Vec<u8>, whole: &Model,
     match read(&disk) {
         Err(Error::Corrupted { file, .. }) => {
             let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
-            assert!(file.starts_with(folder), "{what}: {file} is blamed");
+            assert!(file.starts_with(folder), "{what}: the error names the wrong file, {file}");
             Found::Refused
         }
         Err(error) => panic!("{what}: {error}"),
@@ -70,19 +73,22 @@ fn check(files: &[(String, Vec<u8>)], path: &str, bytes: Vec<u8>, whole: &Model,
                 for (time, row) in series {
                     for (field, value) in row {
                         let right = whole.get(key).and_then(|series| series.get(time)?.get(field));
-                        // Rows whose delete was lost with the damaged bytes may be back, with their right values.
+                        // If the corruption destroyed a delete, the deleted rows may reappear.
                         let is_right = right == Some(value) || (right.is_none() && !named.is_empty());
                         assert!(is_right, "{what}: {key:?} {time} {field:?} reads {value:?}, not {right:?}");
                     }
                 }
             }
-            assert!(held == *whole || !named.is_empty(), "{what}: rows are missing, and nobody says so");
+            assert!(
+                held == *whole || !named.is_empty(),
+                "{what}: rows are missing but no corruption was reported"
+            );
             if named.is_empty() { Found::All } else { Found::Named }
         }
     }
 }
 
-/// The part of a file that is more than zeros at its end.
+/// Returns the length of a file without its trailing zeros.
 fn used(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
@@ -93,7 +99,7 @@ fn a_flipped_bit_in_any_file_is_named_or_harmless() {
     let files = disk.files();
     let (mut named, mut refused, mut all) = (0, 0, 0);
     for (path, bytes) in &files {
-        // Every bit class of every byte would be minutes; each file has its own test for that.
+        // Flipping every bit would take minutes, and each file format has its own test for that.
         let step = (used(bytes) / 40).max(1) | 1;
         for at in (0..used(bytes)).step_by(step) {
             let mut changed = bytes.clone();
@@ -105,7 +111,7 @@ fn a_flipped_bit_in_any_file_is_named_or_harmless() {
             }
         }
     }
-    assert!(named > 4 && refused > 20, "{named} named, {refused} refused, {all} harmless");
+    assert!(named > 4 && refused > 20, "{named} reported, {refused} failed, {all} harmless");
 }
 
 #[test]
@@ -113,8 +119,8 @@ fn a_file_cut_anywhere_is_named_or_harmless() {
     let (disk, whole) = left_behind();
     let files = disk.files();
     for (path, bytes) in &files {
-        // Nothing follows the last record of a WAL or of field types: cut there, it was never acknowledged as far as
-        // anyone can tell.
+        // Truncating the newest segment of a WAL or field type journal is undetectable, because it looks as
+        // if the last records were never written.
         let is_newest = files
             .iter()
             .filter(|(other, _)| {
@@ -126,7 +132,7 @@ fn a_file_cut_anywhere_is_named_or_harmless() {
         }
         let step = (used(bytes) / 25).max(1) | 1;
         for length in (0..used(bytes)).step_by(step) {
-            check(&files, path, bytes[..length].to_vec(), &whole, &format!("{path}, cut to {length}"));
+            check(&files, path, bytes[..length].to_vec(), &whole, &format!("{path}, truncated to {length}"));
         }
     }
 }

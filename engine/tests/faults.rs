@@ -1,5 +1,7 @@
-//! Every write and every sync of a load fails once: the store says why it takes no more writes, acknowledges nothing
-//! after, goes on reading, and a restart has all that was acknowledged. Every read fails once: nothing wrong is read.
+//! Injects a failure into each disk write, sync and read of a workload in turn.
+//!
+//! After a failed write or sync, the store must become read-only, report why, and keep serving reads. A
+//! restart must recover all acknowledged writes. A failed read must never produce wrong data.
 
 use std::cell::RefCell;
 
@@ -14,20 +16,20 @@ use crate::support::{
     Model, Point, SECOND, beside, open, options, read_all, run, settle, shards, tidy, write, write_to,
 };
 
-/// The load on a disk made to fail; what may be stored after it.
+/// Runs the workload on a disk that may fail, and returns the history that the client observed.
 fn life(disk: &SimDisk) -> RefCell<Known> {
     let known = RefCell::default();
     block_on(async {
         let Ok(store) = open(disk, options(0, &[0])).await else {
-            assert!(disk.has_failed(), "a start fails only for a reason");
+            assert!(disk.has_failed(), "startup failed without a disk fault");
             return;
         };
         beside(&store, async {
             let done = workload(&store, &known).await;
-            // What the upkeep of the WAL met is told a turn later.
+            // Yield so that the WAL maintenance task can report its error.
             futures_lite::future::yield_now().await;
             if !disk.has_failed() {
-                return done.expect("nothing was wrong with the disk");
+                return done.expect("workload succeeds without a disk fault");
             }
             let refusal = store.refusal().expect("a failed write or sync makes the store read-only");
             assert!(matches!(&refusal, Error::ReadOnly { reason } if reason.contains("Input/output error")));
@@ -35,7 +37,7 @@ fn life(disk: &SimDisk) -> RefCell<Known> {
             let refused = write(&store, &[late], u64::MAX / 2, 90 * SECOND).await;
             assert!(matches!(refused, Err(Error::ReadOnly { .. })), "{refused:?} after {refusal}");
             assert_eq!(store.check_writable().await, Err(refusal));
-            read_all(&store).await.expect("reads go on");
+            read_all(&store).await.expect("reads still work");
         })
         .await;
     });
@@ -46,7 +48,7 @@ fn check_all_acknowledged(disk: &SimDisk, known: &Known, when: &str) {
     let store = block_on(open(disk, options(0, &[0]))).unwrap_or_else(|error| panic!("{when}: {error}"));
     let held = run(&store, async { tidy(read_all(&store).await.expect("reads")) });
     let possible = possible(known);
-    assert!(possible.contains(&held), "{when}: {held:?} is none of {possible:?}");
+    assert!(possible.contains(&held), "{when}: {held:?} is not one of {possible:?}");
 }
 
 #[test]
@@ -54,7 +56,7 @@ fn after_a_failed_write_or_sync_anywhere_nothing_is_acknowledged_and_a_restart_h
     let whole = SimDisk::new(1);
     life(&whole);
     let (writes, syncs) = (whole.writes(), whole.syncs());
-    assert!(writes > 20 && syncs > 20, "{writes} writes and {syncs} syncs are too few to mean anything");
+    assert!(writes > 20 && syncs > 20, "the workload made only {writes} writes and {syncs} syncs");
     let mut struck = 0;
     for at in 0..writes + syncs {
         let disk = SimDisk::new(at + 3);
@@ -65,7 +67,7 @@ fn after_a_failed_write_or_sync_anywhere_nothing_is_acknowledged_and_a_restart_h
         let known = life(&disk);
         struck += u64::from(disk.has_failed());
         let kind = if at < writes { format!("write {at}") } else { format!("sync {}", at - writes) };
-        // The kernel's view first: a restart of the process alone. Then the power goes.
+        // First restart only the process, which preserves the page cache. Then repeat with a power loss.
         check_all_acknowledged(&disk.kill(), &known.borrow(), &format!("{kind} failed, then a kill"));
         let disk = SimDisk::new(at + 3);
         match at < writes {
@@ -75,7 +77,7 @@ fn after_a_failed_write_or_sync_anywhere_nothing_is_acknowledged_and_a_restart_h
         let known = life(&disk);
         check_all_acknowledged(&disk.crash(), &known.borrow(), &format!("{kind} failed, then a power cut"));
     }
-    assert!(struck > (writes + syncs) * 9 / 10, "{struck} faults of {} struck", writes + syncs);
+    assert!(struck > (writes + syncs) * 9 / 10, "only {struck} of {} faults were triggered", writes + syncs);
 }
 
 #[test]
@@ -84,7 +86,7 @@ fn a_failed_read_anywhere_is_an_error_or_harmless_and_never_makes_the_store_read
     let known = life(&disk);
     let possible = possible(&known.borrow());
     let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
-    run(&store, store.views(&[])).expect("what the WAL has is in its place");
+    run(&store, store.views(&[])).expect("backlog drains");
     let mut errors = 0;
     for at in 0..60 {
         disk.fail_read(at);
@@ -157,14 +159,14 @@ fn a_delete_repeated_after_a_full_disk_is_durable() {
     block_on(async {
         let store = open(&disk, options(0, &[0])).await.expect("opens");
         beside(&store, async {
-            // In a file alone: the WAL knows nothing of it.
+            // Flush the row, so that it exists only in a file and the delete needs no WAL entry.
             write(&store, &[point(1)], 1, SECOND).await.expect("written");
             settle(&store, 60 * SECOND).await.expect("settles");
             disk.set_capacity(Some(disk.used_bytes()));
             let full = store.delete(everything(), 62 * SECOND).await;
             assert!(matches!(full, Err(Error::DiskFull { .. })), "{full:?}");
             disk.set_capacity(None);
-            store.delete(everything(), 63 * SECOND).await.expect("there is room again");
+            store.delete(everything(), 63 * SECOND).await.expect("delete succeeds once space is available");
         })
         .await;
     });

@@ -1,7 +1,8 @@
-//! Golden files: bytes written by an earlier build still open, and what is written now has the same bytes.
+//! Golden file tests. Files written by earlier builds must still open, and the current build must write
+//! identical bytes.
 //!
-//! After a deliberate change of a format, which has a new number, run with `TIDEMARK_GOLDEN=write`, and keep the old file
-//! under its old name.
+//! After a deliberate format change, which needs a new format number, run with `TIDEMARK_GOLDEN=write` and
+//! keep the old file under its old name.
 
 use futures_lite::future::block_on;
 use std::path::PathBuf;
@@ -16,15 +17,15 @@ fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
     if std::env::var_os("TIDEMARK_GOLDEN").is_some() {
         std::fs::write(&path, bytes).expect("the golden file is written");
     }
-    std::fs::read(&path).expect("the golden file is there")
+    std::fs::read(&path).expect("the golden file exists")
 }
 
-/// What a file of an earlier build answers.
+/// Verifies and reads a TSM file with the given bytes.
 fn contents_of(disk: &SimDisk, old: Vec<u8>) -> Contents {
     disk.put_file(PATH, old);
     block_on(async {
         let reader = TsmReader::open(disk, PATH, BlockCache::new(0)).await.expect("the old file opens");
-        reader.verify().await.expect("the old file is whole");
+        reader.verify().await.expect("the old file is intact");
         contents(&reader).await.expect("the old file reads")
     })
 }
@@ -36,7 +37,7 @@ fn tsm_files_keep_their_bytes() {
     let written = file_bytes(&disk);
     let want = contents_of(&disk, written.clone());
     let old = golden("format1.tsm", &written);
-    assert!(contents_of(&disk, old.clone()) == want, "the old file reads otherwise");
+    assert!(contents_of(&disk, old.clone()) == want, "the golden file has different contents");
     let first = written.iter().zip(&old).position(|(a, b)| a != b);
     assert!(written == old, "the bytes written have changed, first at {first:?}");
 }
@@ -48,15 +49,15 @@ fn of_files_whose_float_sums_are_made_in_another_order_only_statistics_differ() 
     let want = contents_of(&disk, file_bytes(&disk));
     for name in ["format1_sums_in_order.tsm", "format1_sums_in_quarters.tsm"] {
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
-        let mut old = contents_of(&disk, std::fs::read(path).expect("the golden file is there"));
+        let mut old = contents_of(&disk, std::fs::read(path).expect("the golden file exists"));
         let pairs = want.summaries.iter().zip(&old.summaries);
         let differ = pairs.filter(|(now, then)| now != then).count();
         assert_eq!(
             (want.summaries.len(), differ),
             (old.summaries.len(), 1),
-            "the block of more than 512 rows"
+            "only the block with more than 512 rows should differ"
         );
         old.summaries.clone_from(&want.summaries);
-        assert!(old == want, "{name} reads otherwise");
+        assert!(old == want, "{name} has different contents");
     }
 }

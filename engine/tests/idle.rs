@@ -1,4 +1,4 @@
-//! What a store does when nobody writes, and what it never does behind a writer's back.
+//! Tests background work in an idle store, and its interaction with concurrent writes.
 
 use std::task::Poll;
 
@@ -20,7 +20,7 @@ fn points(seed: u8) -> Vec<Point> {
         .collect()
 }
 
-/// Bytes of all files of the WAL.
+/// Returns the total size of the WAL files.
 fn wal_bytes(disk: &SimDisk) -> usize {
     disk.files().iter().filter(|(path, _)| path.starts_with("wal/")).map(|(_, bytes)| bytes.len()).sum()
 }
@@ -32,13 +32,13 @@ fn an_idle_store_gives_the_room_of_its_wal_back_and_then_sleeps() {
     for life in 0..3u8 {
         let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
         run(&store, async {
-            assert_eq!(tidy(read_all(&store).await.expect("reads")), tidy(model.clone()), "life {life}");
-            // What the former life left is given back as well, ten seconds after the first look.
+            assert_eq!(tidy(read_all(&store).await.expect("reads")), tidy(model.clone()), "restart {life}");
+            // The WAL from before the restart is also released, ten seconds after the first background step.
             let mut now = 30 * SECOND;
             settle(&store, now).await.expect("settles");
             now += 20 * SECOND;
             settle(&store, now).await.expect("settles");
-            assert_eq!(wal_bytes(&disk), 0, "life {life}");
+            assert_eq!(wal_bytes(&disk), 0, "restart {life}");
             for round in 0..3 {
                 write(&store, &points(10 * life + round), now, now).await.expect("written");
                 write_to(&mut model, &points(10 * life + round));
@@ -46,7 +46,7 @@ fn an_idle_store_gives_the_room_of_its_wal_back_and_then_sleeps() {
                 now += 6 * SECOND;
                 settle(&store, now).await.expect("settles");
                 assert!(wal_bytes(&disk) > 0, "round {round}: too early");
-                // Sleeping as long as it says, it wakes when the WAL is due, or before.
+                // Following the returned sleep times must not overshoot the time at which the WAL is due.
                 while wal_bytes(&disk) > 0 {
                     assert!(now <= written_at + 10 * SECOND, "round {round}: at {now}");
                     match store.background_step(now, 64 << 10).await.expect("a step") {
@@ -62,7 +62,7 @@ fn an_idle_store_gives_the_room_of_its_wal_back_and_then_sleeps() {
                 let idle = store.background_step(now, 64 << 10).await.expect("a step");
                 assert_eq!(idle, Step::IdleUntil(now + 60 * SECOND), "round {round}");
             }
-            // What comes after a rest survives a power cut.
+            // A write made after the WAL was released survives a power loss.
             write(&store, &points(99), now, now).await.expect("written");
             write_to(&mut model, &points(99));
         });
@@ -84,7 +84,7 @@ fn the_cache_of_a_cold_shard_of_small_series_goes_straight_into_its_one_file() {
             write(&store, &points, now, now).await.expect("written");
             write_to(&mut model, &points);
             settle(&store, now + 6 * SECOND).await.expect("settles");
-            // Without files there is nothing to combine with.
+            // The first round takes plain snapshots, because there are no files to compact with yet.
             let early = store.stats();
             assert_eq!(early.snapshots - done.snapshots, if round == 0 { 2 } else { 0 }, "round {round}");
             settle(&store, now + 10 * SECOND).await.expect("settles");
@@ -103,11 +103,12 @@ fn the_cache_of_a_cold_shard_of_small_series_goes_straight_into_its_one_file() {
     });
 }
 
-/// Writes some batches into one record, with background steps meanwhile: snapshots come between them.
+/// Commits several batches in one WAL record while running background steps, so that snapshots occur between
+/// the batches.
 fn write_beside_snapshots(store: &Store<SimDisk>, steps: u64, points_of: fn(u8) -> Vec<Point>) -> Model {
     let mut model = Model::new();
     run(store, async {
-        // The types are known, so that the writes below enter the queue together.
+        // Register the field types first, so that the writes below enter the queue together.
         write(store, &points(0), 1, SECOND).await.expect("written");
         write_to(&mut model, &points(0));
         let writes = (1..5).map(|writer| {
@@ -135,12 +136,12 @@ fn a_snapshot_between_two_writes_of_one_record_loses_neither() {
         let disk = SimDisk::new(steps);
         let store = block_on(open(&disk, with_small_caches())).expect("opens");
         let model = write_beside_snapshots(&store, steps, shifted);
-        // With the caches as they are: what is in no file must be in the WAL.
+        // Crash without flushing the caches. Rows that are not in a file must be recovered from the WAL.
         let disk = disk.crash();
         let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
         run(&store, async {
             assert_eq!(tidy(read_all(&store).await.expect("reads")), tidy(model), "{steps} steps");
-            // And nothing holds the WAL back for ever.
+            // No shard may pin the WAL forever.
             for now in [10, 30, 60] {
                 settle(&store, now * SECOND).await.expect("settles");
             }
@@ -151,7 +152,7 @@ fn a_snapshot_between_two_writes_of_one_record_loses_neither() {
 
 #[test]
 fn what_is_deleted_behind_such_a_snapshot_does_not_come_back() {
-    // The first write alone is of one shard, whose cache is empty when it is in a file.
+    // Only the first write goes to one of the shards, so that shard's cache is empty after its snapshot.
     let first_apart = |writer| {
         let mut points = shifted(writer);
         points.iter_mut().for_each(|point| point.tag = u8::from(writer > 1));
@@ -175,7 +176,7 @@ fn what_is_deleted_behind_such_a_snapshot_does_not_come_back() {
     }
 }
 
-/// Polls all until all are done; each must succeed.
+/// Runs all futures to completion and panics if any fails.
 async fn all<F: Future<Output = tidemark_engine::Result<()>> + Unpin>(mut futures: Vec<F>) {
     std::future::poll_fn(|cx| {
         futures.retain_mut(|future| match std::pin::Pin::new(future).poll(cx) {
@@ -196,13 +197,13 @@ fn shifted(writer: u8) -> Vec<Point> {
     points
 }
 
-/// `count` rows of one series from `start` on.
+/// Returns `count` consecutive rows of one series, beginning at `start`.
 fn stretch(start: i64, count: i64) -> Vec<Point> {
     (start..start + count).map(|time| Point { measurement: 0, tag: 0, time, fields: vec![(0, 1)] }).collect()
 }
 
-/// Writes the stretches one by one, with a background step after each, and tells behind which of them a snapshot was made,
-/// and of what times the files are.
+/// Writes each `(start, count)` range and runs one background step after it. Returns whether each step took a
+/// snapshot, and the time ranges of the resulting files.
 fn snapshots_behind(stretches: &[(i64, i64)]) -> (Vec<bool>, Vec<TimeRange>) {
     let disk = SimDisk::new(1);
     let small = || StoreOptions { cache_snapshot_bytes: 1 << 20, ..options(0, &[0]) };
@@ -228,7 +229,7 @@ fn snapshots_behind(stretches: &[(i64, i64)]) -> (Vec<bool>, Vec<TimeRange>) {
 
 #[test]
 fn rows_that_come_late_go_to_the_file_they_belong_to() {
-    // Of every four batches the first two leave gaps that the others fill.
+    // In each group of four batches, the first two leave a gap that the other two fill.
     let batches = |n: i64| [2, 3, 0, 1].map(|at| (2000 * (4 * n + at), 2000));
     for count in 157..=160 {
         let stretches: Vec<(i64, i64)> = (0..40).flat_map(batches).take(count).collect();
@@ -245,7 +246,7 @@ fn a_snapshot_does_not_wait_long_for_late_rows_that_never_come() {
         snapshots_behind(stretches).0.iter().position(|&is_made| is_made).expect("a snapshot")
     };
     let due = first(&ordered);
-    // One batch came late shortly before.
+    // Make one batch arrive late just before the snapshot is due.
     let mut with_late = ordered;
     with_late[due - 1].0 = 0;
     let waited = first(&with_late);
@@ -270,7 +271,10 @@ fn rows_that_no_cache_takes_are_not_acknowledged() {
         let refused = store.write(vec![write], SECOND).await;
         assert!(matches!(refused, Err(Error::Full { .. })), "{refused:?}");
         assert_eq!((store.stats().points_full, store.stats().points_written), (1, 0));
-        assert!(crate::support::write(&store, &points(1), 2, SECOND).await.is_ok(), "others go on");
+        assert!(
+            crate::support::write(&store, &points(1), 2, SECOND).await.is_ok(),
+            "other writes still succeed"
+        );
     });
 }
 
@@ -318,17 +322,17 @@ fn files_are_read_again_once_a_week_and_damage_is_told_with_its_file() {
         assert!(stats.scrub_bytes > 100);
         assert_eq!(store.take_scrub_damage(), None);
 
-        // Somewhere behind the head, where an open reader looks only when it is asked for rows.
+        // Corrupt a byte after the header, which an open reader only touches when it reads rows.
         disk.flip(&files[0], 20, 1);
         live_until(&store, 2 * 3600 * SECOND, WEEK).await;
         assert_eq!(store.stats().scrubs, 1, "too early");
         live_until(&store, WEEK, WEEK + 3 * 3600 * SECOND).await;
         let stats = store.stats();
         assert_eq!((stats.scrubs, stats.scrub_damaged), (2, 1));
-        let told = store.take_scrub_damage().expect("a damage").to_string();
+        let told = store.take_scrub_damage().expect("scrub reports the corruption").to_string();
         assert!(told.contains(&files[0]), "{told}");
-        assert_eq!(store.take_scrub_damage(), None, "told once");
-        write(&store, &points(2), SECOND, SECOND).await.expect("writes go on");
+        assert_eq!(store.take_scrub_damage(), None, "the error is reported only once");
+        write(&store, &points(2), SECOND, SECOND).await.expect("writes still succeed");
     });
 }
 

@@ -1,4 +1,5 @@
-//! The engine on a simulated disk. One program: each further one would compile the whole store again.
+//! Engine tests on a simulated disk. They share one binary because each additional binary would compile the
+//! generic store again.
 
 mod corruption;
 mod crash;

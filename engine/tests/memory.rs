@@ -1,7 +1,9 @@
-//! Memory follows the values, whatever the shape of rows, and keeps to the pools: what does not fit is done in smaller pieces.
+//! Checks that memory use is proportional to the number of values, for any row shape, and stays within the
+//! pool limits. Work that does not fit in a pool must be split up.
 //!
-//! The allocator counts what each test's thread holds. Rows are of random shapes from a seed: a few of very many fields each,
-//! many fields of one time, thin rows beside wide ones, in order and not.
+//! A counting allocator tracks each test thread's memory. Row shapes are generated from a seed: sparse rows
+//! in measurements with many fields, many rows with the same timestamp, narrow rows mixed with wide ones, and
+//! both ordered and unordered timestamps.
 
 #![cfg(feature = "sim")]
 
@@ -25,7 +27,7 @@ use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequ
 use tidemark_engine::store::{ShardWrite, Store};
 use tidemark_engine::tsm::Wanted;
 
-/// Counts what the present thread holds.
+/// An allocator that tracks the bytes allocated by each thread.
 struct Counting;
 
 thread_local! {
@@ -39,23 +41,23 @@ fn count(bytes: i64) {
     PEAK.set(PEAK.get().max(held));
 }
 
-// SAFETY: the system's allocator does all the work.
+// SAFETY: every method delegates to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as i64);
-        // SAFETY: as the caller vouches.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as i64);
-        // SAFETY: as the caller vouches.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
         count(-(layout.size() as i64));
-        // SAFETY: as the caller vouches.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.dealloc(memory, layout) }
     }
 }
@@ -63,7 +65,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static COUNTING: Counting = Counting;
 
-/// The most bytes that `work` held beyond what there was before.
+/// Runs `work` and returns its result and the peak number of additional bytes that it allocated.
 fn peak_of<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let before = HELD.get();
     PEAK.set(before);
@@ -71,10 +73,10 @@ fn peak_of<T>(work: impl FnOnce() -> T) -> (T, u64) {
     (done, (PEAK.get() - before) as u64)
 }
 
-/// What a core holds that no pool counts: the WAL's buffers, plans, the batch at hand.
+/// Allowance for memory that no pool tracks, such as WAL buffers, plans and the current batch.
 const UNCOUNTED_BYTES: u64 = 12 << 20;
 
-/// A pool is exceeded by what one step takes, at most.
+/// The most that a single step may exceed a pool's limit by.
 const STEP_BYTES: u64 = 8 << 20;
 
 /// How rows use the fields of their measurement.
@@ -82,9 +84,9 @@ const STEP_BYTES: u64 = 8 << 20;
 struct Shape {
     fields: u64,
     fields_of_row: u64,
-    /// One row in so many has all fields.
+    /// If set, one in this many rows has all fields.
     wide_rows: Option<u64>,
-    /// Rows of one time; each has other fields.
+    /// Number of rows that share a timestamp. Each has different fields.
     rows_of_time: u64,
     order: Order,
     rows: u64,
@@ -93,12 +95,12 @@ struct Shape {
 #[derive(Debug, Clone, Copy)]
 enum Order {
     Ascending,
-    /// Two clocks that take turns.
+    /// Alternates between two clocks with a fixed offset.
     TwoClocks,
     Anywhere,
 }
 
-/// A plain generator: each test prints its seed.
+/// A linear congruential generator. Each test prints its seed.
 struct Random(u64);
 
 impl Random {
@@ -140,7 +142,7 @@ impl Shape {
         time as i64 * 10
     }
 
-    /// The fields of a row.
+    /// Returns the field numbers in a row.
     fn fields(&self, row: u64) -> Vec<u64> {
         let is_wide = self.wide_rows.is_some_and(|every| row % every == every / 2);
         let (first, count) =
@@ -150,7 +152,7 @@ impl Shape {
         fields
     }
 
-    /// Writes the rows of one series, about a thousand in a batch.
+    /// Writes the rows as one series, in batches of up to 1,000.
     async fn write(&self, store: &Store<SimDisk>, seed: u64, now: u64) {
         let key = SeriesKey::build(b"m", &[(b"t", b"v0")]);
         let rows: Vec<u64> = (0..self.rows).collect();
@@ -168,7 +170,7 @@ impl Shape {
             }
             let write =
                 ShardWrite { shard: ShardId(10), group: ShardGroupId(1), batch: builder.finish(now, 1) };
-            learned(store, std::slice::from_ref(&write)).await.expect("known");
+            learned(store, std::slice::from_ref(&write)).await.expect("fields are registered");
             store.write(vec![write], now).await.expect("written");
         }
     }
@@ -182,7 +184,8 @@ impl Shape {
     }
 }
 
-/// Everything in files, read block by block: columns have room for every field in every row. All caches are empty.
+/// Reads all files block by block, because a block's columns allocate space for every field in every row. All
+/// caches must be empty.
 async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
     let mut model = Model::new();
     for view in store.views(&shards()).await? {
@@ -210,7 +213,7 @@ async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
     Ok(model)
 }
 
-/// Asks for all fields: the values that came, or what the answer would have taken.
+/// Scans all fields and returns the number of values. Fails if the scan exceeds its memory budget.
 async fn ask(store: &Store<SimDisk>, fields: u64, descending: bool) -> Result<u64, Error> {
     let columns = (0..fields).map(|at| ScanColumn::Field {
         name: name(at),
@@ -242,7 +245,8 @@ async fn ask(store: &Store<SimDisk>, fields: u64, descending: bool) -> Result<u6
     Ok(values)
 }
 
-/// Some rounds of rows of one series, each followed by a question; then all goes to files, and these are merged.
+/// Runs a few rounds of writes, queries and snapshots on one series, then a compaction. Checks the peak
+/// memory of each phase.
 fn holds_what_its_pools_say(seed: u64) {
     let mut random = Random(seed);
     let (disk, rounds) = (SimDisk::new(seed), 1 + random.below(3));
@@ -256,11 +260,12 @@ fn holds_what_its_pools_say(seed: u64) {
         let pools = store.pools();
         let all = [&pools.write, &pools.index, &pools.block_cache, &pools.query, &pools.compaction];
         let counted: u64 = all.iter().map(|pool| pool.history().0).sum();
-        // The disk is simulated in memory: what is there, what was, and what a cut of the power would leave.
+        // The simulated disk is also in memory, with its current contents, earlier contents, and the state
+        // that a power loss would leave.
         let allowed = counted + UNCOUNTED_BYTES + 4 * disk.used_bytes();
         assert!(
             peak <= allowed,
-            "seed {seed}, {what}: {peak} bytes held, {counted} counted, {allowed} allowed"
+            "seed {seed}, {what}: {peak} bytes allocated, {counted} counted, {allowed} allowed"
         );
         let (peak, max) = (pools.compaction.history().0, pools.compaction.max());
         assert!(peak <= max + STEP_BYTES, "seed {seed}, {what}: {peak} of {max} bytes");
@@ -273,22 +278,22 @@ fn holds_what_its_pools_say(seed: u64) {
         shape.write_to(&mut model, seed);
         let values: u64 = model.values().flat_map(|rows| rows.values()).map(|row| row.len() as u64).sum();
         let asked = |store: &Store<SimDisk>, descending| match block_on(ask(store, fields, descending)) {
-            Ok(found) => assert_eq!(found, values, "seed of {shape:?}"),
+            Ok(found) => assert_eq!(found, values, "wrong value count for {shape:?}"),
             Err(error) => assert!(matches!(error, Error::Budget { .. }), "{error}"),
         };
         let ((), peak) = peak_of(|| run(&store, shape.write(&store, seed, now)));
         bound(&store, "write", peak);
         let ((), peak) = peak_of(|| asked(&store, round % 2 == 0));
-        bound(&store, "ask the cache", peak);
+        bound(&store, "query the cache", peak);
         now += 6 * SECOND;
         let ((), peak) = peak_of(|| run(&store, settle(&store, now)).expect("settles"));
         bound(&store, "snapshot", peak);
         let ((), peak) = peak_of(|| asked(&store, round % 2 == 1));
-        bound(&store, "ask the files", peak);
+        bound(&store, "query the files", peak);
     }
     let ((), peak) = peak_of(|| run(&store, settle(&store, now + 60 * SECOND)).expect("settles"));
-    bound(&store, "merge", peak);
-    assert!(block_on(read_files(&store)).expect("reads") == tidy(model), "seed {seed}: other values");
+    bound(&store, "compaction", peak);
+    assert!(block_on(read_files(&store)).expect("reads") == tidy(model), "seed {seed}: wrong values");
 }
 
 #[test]
@@ -300,7 +305,7 @@ fn memory_follows_the_values_whatever_fields_a_row_has() {
     }
 }
 
-/// One field a line, of thousands: counters named by what they count.
+/// Each row has one of thousands of fields, as when every counter is its own field.
 #[test]
 fn rows_with_one_of_thousands_of_fields_are_written_merged_and_asked_for_within_the_pools() {
     let shape = Shape {
@@ -325,11 +330,11 @@ fn rows_with_one_of_thousands_of_fields_are_written_merged_and_asked_for_within_
     assert!(block_on(read_files(&store)).expect("reads") == tidy(model));
 }
 
-/// About what three of the files below take at once, and the writer's buffer.
+/// Enough memory to compact about three of the files below, plus the writer's buffer.
 const POOL_BYTES: u64 = 1_700_000;
 const ROUNDS: u8 = 10;
 
-/// The same times again and again, so that all blocks of all files overlap.
+/// Returns points with the same timestamps in every round, so that the blocks of all files overlap.
 fn points(round: u8) -> Vec<Point> {
     let fields =
         |row: i64| (0..10).map(|kind| (kind, round.wrapping_mul(31).wrapping_add(row as u8))).collect();
@@ -356,8 +361,8 @@ fn a_merge_that_does_not_fit_into_its_memory_is_done_with_fewer_files() {
     });
     let stats = store.stats();
     assert_eq!(stats.tsm_files_now, 1, "{stats:?}");
-    assert!(stats.compactions_narrowed > 0, "everything fitted: {stats:?}");
-    assert_eq!(stats.compaction_pool_used_now, 0, "what a merge held is given back");
+    assert!(stats.compactions_narrowed > 0, "no compaction reached the memory limit: {stats:?}");
+    assert_eq!(stats.compaction_pool_used_now, 0, "compactions must release their memory");
 }
 
 #[test]
@@ -370,12 +375,12 @@ fn a_write_that_finds_the_pool_nearly_full_waits_until_caches_are_in_files() {
         while write(&store, &points(round), SECOND, SECOND).await.is_ok() {
             round += 1;
         }
-        assert!(!store.pools().write.is_full(), "there is some room, but not enough");
+        assert!(!store.pools().write.is_full(), "the pool should be nearly full, but not full");
         let writes = writes_of(&points(round), SECOND);
         let mut waiting = pin!(store.write_room(&writes));
         assert!(poll_once(&mut waiting).await.is_none());
         settle(&store, SECOND).await.expect("settles");
         waiting.await;
-        store.write(writes_of(&points(round), SECOND), SECOND).await.expect("there is room");
+        store.write(writes_of(&points(round), SECOND), SECOND).await.expect("the pool has capacity");
     });
 }

@@ -1,8 +1,8 @@
-//! Random writes, type changes, deletes, drops, snapshots, merges and restarts on the simulated disk, against a
-//! plain map.
+//! Compares the store with an in-memory model under random writes, type changes, deletes, drops, snapshots,
+//! compactions and restarts.
 //!
-//! After every step the store must hold exactly what the map does, whatever moved from the WAL to caches and files in
-//! the meantime.
+//! After every step the store must contain exactly the model's data, whether that data is in the WAL, a cache
+//! or a file.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ use crate::support::{
 
 #[derive(Debug, Clone)]
 enum Operation {
-    /// The store rejects the points that have a field of another type than the registered one.
+    /// The store rejects points with a field whose type differs from the registered one.
     Write(Vec<Point>),
     /// Another node has checked the types, so the store accepts every point.
     WriteChecked(Vec<Point>),
@@ -37,10 +37,11 @@ enum Operation {
         start: i64,
         end: i64,
     },
-    /// Seconds pass and the background does what is due.
+    /// Advances time by this many seconds and runs the background work that is due.
     Wait(u64),
-    /// A power cut, or an orderly end with or without snapshots.
+    /// A power loss.
     Crash,
+    /// A clean shutdown and restart, with snapshots if the value is true.
     Restart(bool),
 }
 
@@ -51,11 +52,11 @@ enum Overlap {
     WithDelete,
     /// The rows are deleted, but the types are still registered.
     AfterDelete,
-    /// The types are forgotten too.
+    /// The types have been removed too.
     AfterForget,
 }
 
-/// The model of admission: the registered type by shard group, measurement and field name.
+/// Models type checking. Maps a shard group, measurement and field name to the registered type.
 #[derive(Default)]
 struct Types(BTreeMap<(ShardGroupId, u8, Vec<u8>), FieldType>);
 
@@ -87,7 +88,7 @@ impl Types {
 }
 
 fn point() -> impl Strategy<Value = Point> {
-    // A field mostly has the type of its number, and sometimes any type.
+    // A field usually has the default type for its number, and occasionally a random type.
     let value = (prop::option::weighted(0.15, 0u8..5), any::<u8>());
     let fields = prop::collection::btree_map(0u8..5, value, 1..4);
     let time = prop_oneof![2 => 0i64..4, 4 => 0i64..60, 2 => 1000i64..1060, 1 => -5i64..2000];
@@ -112,7 +113,9 @@ fn operation() -> impl Strategy<Value = Operation> {
         1 => (0u8..2, points(), overlap)
             .prop_map(|(measurement, points, overlap)| Operation::Drop { measurement, points, overlap }),
         2 => (prop::option::of(0u8..2), prop::option::of(0u8..4), -5i64..1100, 1i64..500).prop_map(
-            |(measurement, tag, start, length)| Operation::Delete { measurement, tag, start, end: start + length }
+            |(measurement, tag, start, length)| {
+                Operation::Delete { measurement, tag, start, end: start + length }
+            }
         ),
         4 => prop_oneof![Just(1u64), Just(6), Just(20), Just(20_000)].prop_map(Operation::Wait),
         1 => Just(Operation::Crash),
@@ -166,7 +169,8 @@ async fn compare(store: &Store<SimDisk>, model: &Model, when: &str) {
     assert_eq!(scanned, expected, "scanned {when}");
 }
 
-/// Drops a measurement in the server's two steps, rows and then types, with a write at the given moment.
+/// Drops a measurement in two steps like the server, first its rows and then its types. A write overlaps the
+/// drop as specified by `overlap`.
 async fn drop_during_write(
     store: &Store<SimDisk>,
     measurement: u8,
@@ -184,7 +188,7 @@ async fn drop_during_write(
     };
     let forget = async {
         for group in [1, 2] {
-            store.forget_measurement(ShardGroupId(group), &name).await.expect("forgotten");
+            store.forget_measurement(ShardGroupId(group), &name).await.expect("types are removed");
         }
     };
     match overlap {
@@ -204,7 +208,7 @@ async fn drop_during_write(
     }
 }
 
-/// Does what is asked until the store ends.
+/// Applies operations until none remain or one of them stops the store.
 async fn session(
     store: &Store<SimDisk>,
     rest: &mut &[Operation],
@@ -241,7 +245,7 @@ async fn session(
                 delete_from(model, Some(*measurement), None, TimeRange::ALL);
                 match overlap {
                     Overlap::WithDelete => {
-                        // Each shard may order the write before or after the delete, but only as a whole.
+                        // Each shard may order the write before or after the delete, but must not split it.
                         let held = read_all(store).await.expect("reads");
                         let is_dropped = |point: &Point| point.measurement == *measurement;
                         let is_held = |point: &&Point| {
@@ -290,12 +294,13 @@ async fn session(
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
     #[test]
-    fn the_store_holds_what_a_map_does(operations in prop::collection::vec(operation(), 1..40), seed: u64) {
+    fn store_matches_the_model(operations in prop::collection::vec(operation(), 1..40), seed: u64) {
         check(&operations, seed);
     }
 }
 
-/// A replay must neither drop an accepted row nor restore a rejected one, whatever the types are by then.
+/// Replay must neither drop an accepted row nor restore a rejected one, even if the registered types have
+/// changed.
 #[test]
 fn a_replay_does_not_check_types_again() {
     let point =
@@ -308,7 +313,7 @@ fn a_replay_does_not_check_types_again() {
     check(&operations, 1);
 }
 
-/// Long series take other paths through the cache and the merge than short ones: pieces, late runs, scattered
+/// Long series exercise cache and compaction paths that short ones do not: chunks, late runs, out-of-order
 /// rows and copied blocks.
 #[test]
 fn long_series_keep_the_last_value_of_any_type() {
@@ -331,7 +336,8 @@ fn long_series_keep_the_last_value_of_any_type() {
     check(&operations, 2);
 }
 
-/// Files of every level, full compactions with tombstones, and blocks copied whole.
+/// Covers files of every level, full compactions with tombstones, and blocks that are copied without
+/// decoding.
 #[test]
 fn long_series_survive_levels_of_merges() {
     let disk = SimDisk::new(3);
@@ -354,7 +360,7 @@ async fn write_and_merge(store: &Store<SimDisk>) {
             .collect();
         write(store, &points, now, now).await.expect("written");
         write_to(&mut model, &points);
-        // Long enough to be snapshotted, too short to be made full.
+        // Wait long enough for a snapshot, but not for a full compaction.
         now += 6 * SECOND;
         settle(store, now).await.expect("settles");
     }
@@ -375,7 +381,8 @@ async fn write_and_merge(store: &Store<SimDisk>) {
     assert_eq!(tidy(read_all(store).await.expect("reads")), tidy(model));
 }
 
-/// Between large neighbours it has nothing to grow with, and every merge would write it anew.
+/// A small block between large ones has no neighbor to merge with. Unless it is copied, every compaction
+/// would re-encode it.
 #[test]
 fn a_small_block_between_large_ones_is_copied_and_small_neighbours_grow_together() {
     let disk = SimDisk::new(4);
@@ -391,7 +398,7 @@ fn a_small_block_between_large_ones_is_copied_and_small_neighbours_grow_together
                 time += rows;
                 write(&store, &points, now, now).await.expect("written");
                 write_to(&mut model, &points);
-                // Long enough to be snapshotted, too short to be made full.
+                // Wait long enough for a snapshot, but not for a full compaction.
                 now += 6 * SECOND;
                 settle(&store, now).await.expect("settles");
             }

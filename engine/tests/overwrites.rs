@@ -1,7 +1,9 @@
-//! The same batches and deletes in any order, as copies of a shard get them: every store holds what the greatest versions say.
+//! Delivers the same writes and deletes to replicas in different orders, and checks that the highest version
+//! always wins.
 //!
-//! Events come late, some twice, between snapshots, merges, power cuts and restarts. After each step a scan gives what a plain
-//! map has after the events so far in the order of their versions; so at the end all copies are equal.
+//! Events arrive late or twice, interleaved with snapshots, compactions, power losses and restarts. After
+//! each step, a scan must match a model that applies the events received so far in version order. All
+//! replicas therefore converge.
 
 use std::collections::BTreeMap;
 
@@ -26,23 +28,23 @@ enum Event {
     Delete { tag: Option<u8>, start: i64, end: i64 },
 }
 
-/// What happens to one copy.
+/// A step in the schedule of one replica.
 #[derive(Debug, Clone)]
 enum Step {
-    /// The next event, in this copy's order.
+    /// Delivers this replica's next event.
     Arrive,
-    /// The last one comes once more.
+    /// Delivers the previous event again.
     Again,
-    /// The others say what is still under way.
+    /// Advances the watermark to the oldest event that may still arrive.
     Mark,
-    /// Seconds pass and the background does what is due.
+    /// Advances time by this many seconds and runs the background work that is due.
     Wait(u64),
     Crash,
     Restart(bool),
 }
 
 fn point() -> impl Strategy<Value = Point> {
-    // A field mostly has the type of its number, and sometimes any type.
+    // A field usually has the default type for its number, and occasionally a random type.
     let value = (prop::option::weighted(0.2, 0u8..5), any::<u8>());
     let fields = prop::collection::btree_map(0u8..3, value, 1..4);
     let time = prop_oneof![6 => 0i64..6, 1 => 0i64..900];
@@ -76,7 +78,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Two events have the same clock, of two nodes.
+/// Returns an event's version. Each pair of events shares an HLC timestamp and differs in the node ID.
 fn version(event: usize) -> Version {
     (1_000 + event as u64 / 2, 1 + event as u64 % 2)
 }
@@ -134,18 +136,18 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
     }
 }
 
-/// One copy that gets the events in its order.
+/// A replica that receives the events in its own order.
 struct Copy<'a> {
     events: &'a [Event],
     order: Vec<usize>,
     arrived: usize,
     now: u64,
-    /// The least clock of the writes that never come.
+    /// The lowest HLC timestamp of the writes that this replica never receives.
     lacks: u64,
 }
 
 impl Copy<'_> {
-    /// What the events so far make, in the order of their versions.
+    /// Returns the result of applying the events received so far in version order.
     fn expected(&self) -> Model {
         let mut so_far = self.order[..self.arrived].to_vec();
         so_far.sort_unstable();
@@ -165,13 +167,14 @@ impl Copy<'_> {
                 series.retain(|other, _| Some(*other) == time);
             }
             let held = scan(store, 0, descending, 1).await.expect("reads");
-            assert_eq!(tidy(held), first, "the ends after {after}, order {:?}", self.order);
+            assert_eq!(tidy(held), first, "first or last rows after {after}, order {:?}", self.order);
         }
     }
 
-    /// Takes steps until the store ends; whether by a power cut. `None` when all are taken.
+    /// Runs steps until the store stops, and returns whether it stopped because of a power loss. Returns
+    /// `None` once all steps have run.
     async fn live(&mut self, store: &Store<SimDisk>, steps: &mut std::slice::Iter<'_, Step>) -> Option<bool> {
-        self.check(store, "a start").await;
+        self.check(store, "startup").await;
         for step in steps {
             self.now += 1;
             match step {
@@ -179,10 +182,10 @@ impl Copy<'_> {
                     self.arrived +=
                         usize::from(matches!(step, Step::Arrive) && self.arrived < self.order.len());
                     let Some(&event) = self.order[..self.arrived].last() else { continue };
-                    deliver(store, &self.events[event], version(event), self.now).await.expect("taken");
+                    deliver(store, &self.events[event], version(event), self.now).await.expect("accepted");
                 }
                 Step::Mark => {
-                    // The last one may come again.
+                    // The most recent event may still be delivered again.
                     let open = self.order[self.arrived.saturating_sub(1)..].iter().min();
                     store.set_mark(open.map_or(0, |event| version(*event).0).min(self.lacks));
                 }
@@ -202,12 +205,14 @@ impl Copy<'_> {
     }
 }
 
-/// Caches are so small that a generation is often sealed while another one takes rows.
+/// Returns options for a store with peers. The caches are so small that one generation is often sealed while
+/// another receives rows.
 fn peers() -> StoreOptions {
     StoreOptions { mark: 0, cache_snapshot_bytes: 400, ..options(0, &[0]) }
 }
 
-/// Lets a copy live through its steps, then get what is left, and be merged whole: what it holds.
+/// Runs a replica through `steps`, delivers the remaining events, compacts it fully, and returns its
+/// contents.
 fn end_of(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -> Model {
     let mut order: Vec<usize> = (0..events.len()).collect();
     order.sort_by_key(|event| event + late[event % late.len()]);
@@ -224,7 +229,7 @@ fn merged_whole(store: &Store<SimDisk>, now: u64) -> Model {
     })
 }
 
-/// Lets a copy live through its steps, and get what is left.
+/// Runs a replica through `steps` and then delivers the remaining events.
 fn lived(copy: &mut Copy<'_>, steps: &[Step], seed: u64) -> Store<SimDisk> {
     let rest = (0..copy.events.len()).map(|_| Step::Arrive).chain([Step::Wait(6)]);
     let steps: Vec<Step> = steps.iter().cloned().chain(rest).collect();
@@ -240,26 +245,30 @@ fn lived(copy: &mut Copy<'_>, steps: &[Step], seed: u64) -> Store<SimDisk> {
     }
 }
 
-/// What a store holds for which nothing is under way any more; nothing tells now in which order it came.
+/// Returns the contents of a fully compacted store with no events in flight. Asserts that no versions or
+/// tombstones remain.
 async fn held_at_the_end(store: &Store<SimDisk>) -> Model {
     for view in store.views(&shards()).await.expect("views") {
         assert!(view.files.len() <= 1 && view.tombstones.is_empty());
-        assert!(view.files.iter().all(|file| file.entry.versions.is_none()), "no version is kept for ever");
+        assert!(
+            view.files.iter().all(|file| file.entry.versions.is_none()),
+            "all versions must eventually be dropped"
+        );
     }
     tidy(scan(store, 0, false, 0).await.expect("reads"))
 }
 
-/// Gives one copy what another has that was written between two clocks.
+/// Copies the values with HLC timestamps in `since..=until` from one replica to another.
 fn give(from: &Store<SimDisk>, to: &Store<SimDisk>, (since, until): (u64, u64), now: u64) {
     for shard in shards() {
         let span = (since, 0)..(until + 1, 0);
-        let listed = run(from, from.begin_newer(shard, span, since, now)).expect("lists");
+        let listed = run(from, from.begin_newer(shard, span, since, now)).expect("exports");
         let manifest = bring(from, to, shard, &listed, now);
-        run(to, to.take_newer(shard, &manifest)).expect("taken");
+        run(to, to.take_newer(shard, &manifest)).expect("imports");
     }
 }
 
-/// Brings the files over that a manifest lists.
+/// Transfers and verifies the files that an encoded manifest lists.
 fn bring(from: &Store<SimDisk>, to: &Store<SimDisk>, shard: ShardRef, listed: &[u8], now: u64) -> Manifest {
     let manifest = Manifest::from_bytes(listed).expect("a manifest");
     for file in &manifest.files {
@@ -267,8 +276,8 @@ fn bring(from: &Store<SimDisk>, to: &Store<SimDisk>, shard: ShardRef, listed: &[
         let mut bytes = read.expect("reads");
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         run(to, async {
-            to.put_part(shard, file.id, 0, &bytes).await.expect("room");
-            let fields = to.check_incoming(shard, file.id).await.expect("a whole file");
+            to.put_part(shard, file.id, 0, &bytes).await.expect("part is written");
+            let fields = to.check_incoming(shard, file.id).await.expect("file is intact");
             let known = to.register_fields(shard.group, fields).await.expect("registers");
             to.learn_fields(shard.group, &known);
         });
@@ -276,7 +285,8 @@ fn bring(from: &Store<SimDisk>, to: &Store<SimDisk>, shard: ShardRef, listed: &[
     manifest
 }
 
-/// What the new owner had is deleted before the copy comes, and the WAL has that still.
+/// An import first deletes the new replica's own rows. That delete is still in the WAL, and replay must not
+/// apply it to the imported files.
 #[test]
 fn a_copy_of_a_shard_outlives_a_power_cut_right_after_it_came() {
     let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] }]);
@@ -286,14 +296,14 @@ fn a_copy_of_a_shard_outlives_a_power_cut_right_after_it_came() {
     let mut model = Model::new();
     for time in 0..3 {
         apply(&mut model, &write(time));
-        run(&owner, deliver(&owner, &write(time), version(time as usize), now)).expect("taken");
+        run(&owner, deliver(&owner, &write(time), version(time as usize), now)).expect("accepted");
     }
-    run(&joining, deliver(&joining, &write(2), version(2), now)).expect("taken");
+    run(&joining, deliver(&joining, &write(2), version(2), now)).expect("accepted");
     owner.set_mark(2_000);
     for shard in shards() {
-        let listed = run(&owner, owner.begin_outgoing(shard, now)).expect("lists");
+        let listed = run(&owner, owner.begin_outgoing(shard, now)).expect("exports");
         let manifest = bring(&owner, &joining, shard, &listed, now);
-        run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("taken");
+        run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("imports");
     }
     let back = block_on(open(&disk.crash(), peers())).expect("opens");
     assert_eq!(tidy(run(&back, scan(&back, 0, false, 0)).expect("reads")), tidy(model));
@@ -305,7 +315,7 @@ fn a_copy_that_is_made_beside_writes_has_all_that_it_calls_settled() {
     let (disk, shard, now) = (SimDisk::new(1), shard_of(&point(0)), SECOND);
     let owner = block_on(open(&disk, peers())).expect("opens");
     let write = async |at: u64| {
-        deliver(&owner, &Event::Write(vec![point(at as i64)]), (at, 1), now).await.expect("taken");
+        deliver(&owner, &Event::Write(vec![point(at as i64)]), (at, 1), now).await.expect("accepted");
         owner.set_mark(at + 1);
     };
     run(&owner, write(1));
@@ -315,10 +325,10 @@ fn a_copy_that_is_made_beside_writes_has_all_that_it_calls_settled() {
             write(at).await;
         }
     };
-    let listed = run(&owner, zip(owner.begin_outgoing(shard, now), writes)).0.expect("lists");
+    let listed = run(&owner, zip(owner.begin_outgoing(shard, now), writes)).0.expect("exports");
     let joining = block_on(open(&SimDisk::new(2), peers())).expect("opens");
     let manifest = bring(&owner, &joining, shard, &listed, now);
-    run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("taken");
+    run(&joining, joining.take_copy(shard, &manifest, &[joining.replayed(shard)], now)).expect("imports");
     let mut settled = Model::new();
     write_to(&mut settled, &(1..manifest.settled.0 as i64).map(point).collect::<Vec<_>>());
     assert_eq!(tidy(run(&joining, scan(&joining, 0, false, 0)).expect("reads")), tidy(settled));
@@ -329,13 +339,13 @@ fn a_shard_that_comes_back_to_a_node_gets_nothing_of_its_first_stay_from_the_wal
     let write = Event::Write(vec![Point { measurement: 0, tag: 0, time: 1, fields: vec![(0, 7)] }]);
     let (disk, now) = (SimDisk::new(2), SECOND);
     let store = block_on(open(&disk, peers())).expect("opens");
-    run(&store, deliver(&store, &write, version(0), now)).expect("taken");
+    run(&store, deliver(&store, &write, version(0), now)).expect("accepted");
     for shard in shards() {
-        run(&store, store.drop_shard(shard)).expect("it leaves");
+        run(&store, store.drop_shard(shard)).expect("shard is dropped");
         store.set_joining([shard.shard].into_iter().collect());
-        // The row was deleted meanwhile, and the delete forgotten.
+        // The other replica has since deleted the row and pruned the tombstone.
         let copy = Manifest::default();
-        run(&store, store.take_copy(shard, &copy, &[store.replayed(shard)], now)).expect("taken");
+        run(&store, store.take_copy(shard, &copy, &[store.replayed(shard)], now)).expect("imports");
     }
     let back = block_on(open(&disk.crash(), peers())).expect("opens");
     assert_eq!(tidy(run(&back, scan(&back, 0, false, 0)).expect("reads")), Model::new());
@@ -344,7 +354,7 @@ fn a_shard_that_comes_back_to_a_node_gets_nothing_of_its_first_stay_from_the_wal
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
     #[test]
-    fn copies_that_get_the_same_writes_and_deletes_in_different_orders_end_equal(
+    fn replicas_converge_regardless_of_delivery_order(
         events in prop::collection::vec(event(), 1..16),
         lateness in prop::collection::vec(0usize..12, 1..16),
         one in prop::collection::vec(step(), 0..40),
@@ -359,44 +369,44 @@ proptest! {
     }
 
     #[test]
-    fn copies_that_lack_writes_get_them_from_each_other_and_end_equal(
+    fn replicas_with_missing_writes_converge_after_repair(
         events in prop::collection::vec((event(), 0usize..3), 1..16),
         lateness in prop::collection::vec(0usize..12, 1..16),
         steps in [prop::collection::vec(step(), 0..40), prop::collection::vec(step(), 0..40)],
         waits in [0u64..2, 0u64..2],
         seed: u64,
     ) {
-        let (events, lacked): (Vec<Event>, Vec<usize>) = events.into_iter().unzip();
+        let (events, missed_by): (Vec<Event>, Vec<usize>) = events.into_iter().unzip();
         let mut model = Model::new();
         events.iter().for_each(|event| apply(&mut model, event));
-        let is_lacked = |event: usize, copy: usize| {
-            lacked[event] == copy + 1 && matches!(events[event], Event::Write(_))
+        let is_missing = |event: usize, replica: usize| {
+            missed_by[event] == replica + 1 && matches!(events[event], Event::Write(_))
         };
-        let copies = [0, 1].map(|at| {
-            let mut order: Vec<usize> = (0..events.len()).filter(|event| !is_lacked(*event, at)).collect();
+        let replicas = [0, 1].map(|at| {
+            let mut order: Vec<usize> = (0..events.len()).filter(|event| !is_missing(*event, at)).collect();
             order.sort_by_key(|event| event + lateness[event % lateness.len()]);
-            let first = (0..events.len()).find(|event| is_lacked(*event, at));
-            let lacks = first.map_or(MARK_ALONE - 1, |event| version(event).0);
-            let last = (0..events.len()).rfind(|event| is_lacked(*event, at));
-            let until = last.map_or(lacks, |event| version(event).0);
-            let mut copy = Copy { events: &events, order, arrived: 0, now: SECOND, lacks };
-            let store = lived(&mut copy, &steps[at], seed);
+            let first = (0..events.len()).find(|event| is_missing(*event, at));
+            let since = first.map_or(MARK_ALONE - 1, |event| version(event).0);
+            let last = (0..events.len()).rfind(|event| is_missing(*event, at));
+            let until = last.map_or(since, |event| version(event).0);
+            let mut replica = Copy { events: &events, order, arrived: 0, now: SECOND, lacks: since };
+            let store = lived(&mut replica, &steps[at], seed);
             run(&store, async {
-                store.set_mark(lacks);
-                settle(&store, copy.now + waits[at] * 20_000 * SECOND).await.expect("settles");
+                store.set_mark(since);
+                settle(&store, replica.now + waits[at] * 20_000 * SECOND).await.expect("settles");
             });
-            (store, (lacks, until), copy.now + 20_000 * SECOND)
+            (store, (since, until), replica.now + 20_000 * SECOND)
         });
-        let [(one, one_lacks, now), (other, other_lacks, _)] = &copies;
-        give(one, other, *other_lacks, *now);
-        give(other, one, *one_lacks, *now);
-        for (store, _, now) in &copies {
+        let [(one, one_gap, now), (other, other_gap, _)] = &replicas;
+        give(one, other, *other_gap, *now);
+        give(other, one, *one_gap, *now);
+        for (store, _, now) in &replicas {
             prop_assert_eq!(merged_whole(store, *now), tidy(model.clone()));
         }
     }
 }
 
-/// The few rows were merged with the file as they left the cache, and have no versions any more.
+/// A small cache is compacted directly into the shard's file, which drops the row versions.
 #[test]
 fn what_lost_its_versions_in_a_small_merge_is_given_to_who_lacks_it() {
     let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 0)] }]);
@@ -419,7 +429,8 @@ fn what_lost_its_versions_in_a_small_merge_is_given_to_who_lacks_it() {
     assert_eq!(merged_whole(&one, now), tidy(model));
 }
 
-/// Files from the time with peers have versions, rows written since have none: these are newer all the same.
+/// Files written while the node had peers contain versions. Rows written later have none, but must still
+/// count as newer.
 #[test]
 fn a_node_whose_peers_are_gone_keeps_what_won_and_goes_by_arrival_from_then_on() {
     let write = |seed| Event::Write(vec![Point { measurement: 0, tag: 0, time: 5, fields: vec![(1, seed)] }]);
@@ -432,7 +443,7 @@ fn a_node_whose_peers_are_gone_keeps_what_won_and_goes_by_arrival_from_then_on()
     let store = block_on(open(&disk, peers())).expect("opens");
     run(&store, async {
         for (clock, stays) in [(30, 30), (20, 30), (10, 30)] {
-            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("taken");
+            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("accepted");
             holds(&store, stays).await;
             now += 6 * SECOND;
             settle(&store, now).await.expect("settles");
@@ -440,7 +451,7 @@ fn a_node_whose_peers_are_gone_keeps_what_won_and_goes_by_arrival_from_then_on()
         }
         store.set_mark(MARK_ALONE);
         for clock in [40, 50] {
-            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("taken");
+            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("accepted");
             holds(&store, clock).await;
             now += 6 * SECOND;
             settle(&store, now).await.expect("settles");
@@ -449,7 +460,7 @@ fn a_node_whose_peers_are_gone_keeps_what_won_and_goes_by_arrival_from_then_on()
     });
     let store = block_on(open(&disk.crash(), StoreOptions { mark: MARK_ALONE, ..peers() })).expect("opens");
     run(&store, async {
-        deliver(&store, &write(60), (60, 1), now).await.expect("taken");
+        deliver(&store, &write(60), (60, 1), now).await.expect("accepted");
         holds(&store, 60).await;
         settle(&store, now + 20_000 * SECOND).await.expect("settles");
         assert_eq!(held_at_the_end(&store).await.len(), 1);
@@ -457,10 +468,10 @@ fn a_node_whose_peers_are_gone_keeps_what_won_and_goes_by_arrival_from_then_on()
     });
 }
 
-/// The delete came late, and the WAL has it still when the files around it are merged.
+/// The delete arrives late, and is still in the WAL when the shard's files are compacted.
 #[test]
 fn a_late_delete_that_a_start_carries_out_again_takes_nothing_newer() {
-    // Fewer rows would be merged with the files at once.
+    // With fewer rows, the cache would be compacted directly into the files.
     let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(1, 7)] };
     let write = |nth: i64| Event::Write((40 * nth..40 * (nth + 1)).map(point).collect());
     let options = || StoreOptions { mark: 0, ..options(0, &[0]) };
@@ -468,16 +479,16 @@ fn a_late_delete_that_a_start_carries_out_again_takes_nothing_newer() {
     let store = block_on(open(&disk, options())).expect("opens");
     run(&store, async {
         for nth in 0..8 {
-            deliver(&store, &write(nth), (30 + nth as u64, 1), now).await.expect("taken");
+            deliver(&store, &write(nth), (30 + nth as u64, 1), now).await.expect("accepted");
             apply(&mut expected, &write(nth));
             now += 6 * SECOND;
-            // One step is the snapshot; the merge of eight waits for the next.
+            // A single step only takes the snapshot. The eight files are compacted in a later step.
             store.background_step(now, 64 << 10).await.expect("a step");
         }
-        deliver(&store, &write(8), (50, 1), now).await.expect("taken");
+        deliver(&store, &write(8), (50, 1), now).await.expect("accepted");
         apply(&mut expected, &write(8));
         let delete = Event::Delete { tag: None, start: 0, end: 900 };
-        deliver(&store, &delete, (20, 1), now).await.expect("taken");
+        deliver(&store, &delete, (20, 1), now).await.expect("accepted");
         store.set_mark(60);
         settle(&store, now).await.expect("settles");
         assert_eq!((store.stats().compactions, store.stats().cache_rows_now), (1, 40));

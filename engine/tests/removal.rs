@@ -107,7 +107,7 @@ fn failed_removals_are_retried_and_writes_go_on() {
     });
 }
 
-/// Returns a write that does not compress, and fills the write buffer of a file before its last row.
+/// Returns an incompressible write that is large enough to fill a file's write buffer before its last row.
 fn large_write() -> ShardWrite {
     let (key, mut builder, mut random) = (SeriesKey::build(b"m", &[]), BatchBuilder::new(), 1_u64);
     let series = builder.add_series(key.hash(), &key.0);
@@ -163,7 +163,7 @@ fn a_leftover_that_cannot_be_removed_does_not_block_the_file_of_its_name() {
     assert_eq!(run(&store, read_all(&store)).expect("reads").len(), 1);
 }
 
-/// Returns metadata in which only the shard of these tests is left.
+/// Returns metadata in which only the test shard is live.
 fn live() -> LiveShards {
     let groups = [(ShardGroupId(1), vec![ShardId(10)])].into_iter().collect();
     LiveShards { groups, last_group: ShardGroupId(5), last_shard: ShardId(50) }

@@ -1,4 +1,4 @@
-//! What a start finds in the WAL: it waits for its place in the caches, and nobody notices.
+//! Tests that deferring WAL replay at startup is invisible to clients.
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::sim::SimDisk;
@@ -9,7 +9,7 @@ use crate::support::{
     Model, Point, SECOND, open, options, read_all, run, settle, shards, tidy, write, write_to,
 };
 
-/// Rows of both groups and all shards.
+/// Returns points that cover both shard groups and all shards.
 fn points(seed: u8) -> Vec<Point> {
     (0..40)
         .map(|n| Point {
@@ -21,7 +21,7 @@ fn points(seed: u8) -> Vec<Point> {
         .collect()
 }
 
-/// A disk whose WAL has so many writes, cut off from power; and what was written.
+/// Performs `writes` writes and simulates a power loss. Returns the disk and the expected contents.
 fn with_wal(seed: u64, writes: u8) -> (SimDisk, Model) {
     let disk = SimDisk::new(seed);
     let mut model = Model::new();
@@ -41,14 +41,18 @@ fn what_is_written_before_all_is_placed_stays_the_later_one() {
     for life in 10..14 {
         let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
         run(&store, async {
-            assert_eq!(store.stats().cache_rows_now, 0, "nobody has looked yet");
+            assert_eq!(store.stats().cache_rows_now, 0, "replay has not started yet");
             for seed in [life, life + 10] {
                 write(&store, &points(seed), 100, SECOND).await.expect("written");
                 write_to(&mut model, &points(seed));
             }
-            assert!(store.stats().backlog_bytes_now > 0, "writes wait behind what was found");
+            assert!(store.stats().backlog_bytes_now > 0, "writes queue behind the replay");
             if life % 2 == 0 {
-                assert_eq!(tidy(read_all(&store).await.expect("reads")), tidy(model.clone()), "life {life}");
+                assert_eq!(
+                    tidy(read_all(&store).await.expect("reads")),
+                    tidy(model.clone()),
+                    "restart {life}"
+                );
                 assert_eq!(store.stats().backlog_bytes_now, 0);
             }
         });
@@ -89,7 +93,7 @@ fn a_wal_that_does_not_fit_into_the_caches_goes_to_files_while_it_is_placed() {
         small.pools.write_bytes = write_bytes;
         let disk = disk.crash();
         let store = block_on(open(&disk, small)).expect("opens");
-        assert_eq!(store.stats().snapshots, 0, "nothing is placed yet");
+        assert_eq!(store.stats().snapshots, 0, "replay has not started yet");
         run(&store, async {
             assert_eq!(
                 tidy(read_all(&store).await.expect("reads")),
@@ -97,8 +101,11 @@ fn a_wal_that_does_not_fit_into_the_caches_goes_to_files_while_it_is_placed() {
                 "{write_bytes} bytes"
             );
         });
-        assert!(store.stats().snapshots > 0 || write_bytes > 32 << 10, "no room for {write_bytes} bytes");
-        // What is in files then must not be missing from the WAL.
+        assert!(
+            store.stats().snapshots > 0 || write_bytes > 32 << 10,
+            "no snapshot with a pool of {write_bytes} bytes"
+        );
+        // The flushed files and the remaining WAL together must still contain every row.
         let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("opens");
         let held = run(&store, read_all(&store)).expect("reads");
         assert_eq!(tidy(held), tidy(model.clone()), "{write_bytes} bytes, after a power cut");
@@ -128,7 +135,7 @@ fn damage_that_comes_before_all_is_placed_is_told_and_nothing_served_without_it(
         let store = block_on(open(&disk, options(0, &[0]))).expect("opens");
         disk.flip(&path, at, 4);
         match run(&store, read_all(&store)) {
-            // Padding.
+            // The flipped bit was in padding.
             Ok(held) => assert_eq!(tidy(held), tidy(model.clone()), "byte {at}"),
             Err(error) => {
                 assert!(error.to_string().contains("wal/0"), "byte {at}: {error}");

@@ -1,6 +1,6 @@
-//! A store on the simulated disk with its tasks run beside the caller, and a way to read everything it has.
+//! Helpers for running a store on the simulated disk and reading all of its data.
 
-#![allow(dead_code, reason = "the tests of memory are a program of their own, and use a part")]
+#![allow(dead_code, reason = "the memory tests are a separate binary that uses only some helpers")]
 
 pub mod scan;
 pub mod workload;
@@ -26,7 +26,8 @@ pub const SECOND: u64 = 1_000_000_000;
 /// Series key → time → field → value.
 pub type Model = BTreeMap<Vec<u8>, BTreeMap<i64, BTreeMap<Vec<u8>, Value>>>;
 
-/// A point of the tests' world: measurement `m<n>`, tag `t`.
+/// A test point with measurement `m<measurement>` and tag `t=v<tag>`. Each field is a field number and a
+/// value seed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Point {
     pub measurement: u8,
@@ -35,7 +36,7 @@ pub struct Point {
     pub fields: Vec<(u8, u8)>,
 }
 
-/// Two groups, two shards each: the group by time, the shard by tag.
+/// Maps a point to one of four shards. The timestamp selects the shard group, and the tag selects the shard.
 pub fn shard_of(point: &Point) -> ShardRef {
     let group = if point.time < 1000 { 1 } else { 2 };
     ShardRef { group: ShardGroupId(group), shard: ShardId(group * 10 + u64::from(point.tag) % 2) }
@@ -51,7 +52,7 @@ pub fn key(measurement: u8, tag: u8) -> Vec<u8> {
     SeriesKey::build(format!("m{measurement}").as_bytes(), &[(b"t", format!("v{tag}").as_bytes())]).0
 }
 
-/// A field's type follows its number.
+/// Returns a value derived from `seed`. The field number `kind` determines its type.
 pub fn value(kind: u8, seed: u8) -> Value {
     match kind % 5 {
         0 => Value::Float(f64::from(seed) / 4.0),
@@ -62,7 +63,7 @@ pub fn value(kind: u8, seed: u8) -> Value {
     }
 }
 
-/// Field numbers from here on are made by [`retyped`].
+/// The first field number that [`retyped`] returns.
 const RETYPED: u8 = 100;
 
 /// Returns the number of a field with the name of `field` and the type of `type_of`. Both are less than 5.
@@ -128,7 +129,7 @@ pub fn write_to(model: &mut Model, points: &[Point]) {
     }
 }
 
-/// Small limits, so that little data makes everything happen.
+/// Returns options with small limits, so that little data triggers snapshots and compactions.
 pub fn options(wal_id: u64, wal_ids: &[u64]) -> StoreOptions {
     StoreOptions {
         wal_ids_replayed: wal_ids.to_vec(),
@@ -146,7 +147,7 @@ pub async fn open(disk: &SimDisk, options: StoreOptions) -> Result<Store<SimDisk
     Ok(store)
 }
 
-/// Runs `work` with the store's commit loop beside it.
+/// Blocks on `work` while running the store's commit loop.
 pub fn run<T>(store: &Store<SimDisk>, work: impl Future<Output = T>) -> T {
     block_on(beside(store, work))
 }
@@ -159,7 +160,7 @@ pub async fn beside<T>(store: &Store<SimDisk>, work: impl Future<Output = T>) ->
     or(work, committing).await
 }
 
-/// The whole write: fields learned, then written.
+/// Registers the field types of `points` and writes them.
 pub async fn write(
     store: &Store<SimDisk>,
     points: &[Point],
@@ -171,7 +172,7 @@ pub async fn write(
     store.write(writes, now_ns).await
 }
 
-/// Has the store know all fields.
+/// Registers all field types used by `writes`.
 pub async fn learned(store: &Store<SimDisk>, writes: &[ShardWrite]) -> Result<()> {
     for write in writes {
         for unknown in store.unknown_fields(write.group, &write.batch) {
@@ -182,7 +183,7 @@ pub async fn learned(store: &Store<SimDisk>, writes: &[ShardWrite]) -> Result<()
     Ok(())
 }
 
-/// Background steps until there is nothing to do at `now_ns`.
+/// Runs background steps until the store is idle at `now_ns`.
 pub async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Result<()> {
     for _ in 0..10_000 {
         match store.background_step(now_ns, 64 << 10).await {
@@ -194,21 +195,21 @@ pub async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Result<()> {
             Err(error) => return Err(error),
         }
     }
-    Err(Error::Invalid("background work does not end".to_owned()))
+    Err(Error::Invalid("background work did not finish".to_owned()))
 }
 
-/// Runs background work from `now` until `end`, sleeping as long as each step says.
+/// Runs background work from `now` until `end`, advancing time whenever the store is idle.
 pub async fn live_until(store: &Store<SimDisk>, mut now: u64, end: u64) {
     while now < end {
         match store.background_step(now, 64 << 10).await.expect("a step") {
-            // The upkeep of the WAL runs in the commit loop.
+            // Yield to the commit loop, which runs WAL maintenance.
             Step::More => futures_lite::future::yield_now().await,
             Step::IdleUntil(until) => now = until,
         }
     }
 }
 
-/// Everything the views hold.
+/// Reads all data in `views`.
 pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
     let mut model = Model::new();
     for view in views {
@@ -258,7 +259,7 @@ pub async fn read_all(store: &Store<SimDisk>) -> Result<Model> {
     read_views(&store.views(&shards()).await?).await
 }
 
-/// Without what is empty.
+/// Removes empty rows and series.
 pub fn tidy(mut model: Model) -> Model {
     for series in model.values_mut() {
         series.retain(|_, row| !row.is_empty());

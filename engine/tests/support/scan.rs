@@ -11,7 +11,8 @@ use super::{Model, field_name, field_type, retyped, shards};
 
 /// Returns the first `limit` rows (0: all) of each series of a measurement, with five fields of any type.
 pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, limit: u64) -> Result<Model> {
-    // An integer also shows in its field's float column. That column comes first, so the integer replaces it.
+    // An integer also appears in its field's float column. That column comes first, so the integer overwrites
+    // it.
     let kinds: Vec<u8> =
         (0..5).flat_map(|field| (0..5).map(move |type_of| retyped(field, type_of))).collect();
     let column =

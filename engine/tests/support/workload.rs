@@ -1,4 +1,4 @@
-//! A small load with everything in it, and what may be there after it was cut short.
+//! A small workload that exercises every store operation, and the valid states after it is interrupted.
 
 use std::cell::RefCell;
 
@@ -8,7 +8,7 @@ use tidemark_engine::store::{DeleteRequest, Store};
 
 use super::{Model, Point, SECOND, settle, shards, tidy, write, write_to};
 
-/// Batches of the workload; a delete and pauses lie between them.
+/// Number of batches that the workload writes.
 const BATCHES: i64 = 14;
 
 fn points(batch: i64) -> Vec<Point> {
@@ -22,7 +22,7 @@ fn points(batch: i64) -> Vec<Point> {
         .collect()
 }
 
-/// What the outside knows: the batches acknowledged, and the one that was under way.
+/// The operations that the client has started, and those that the store has acknowledged.
 #[derive(Default)]
 pub struct Known {
     pub acknowledged: Vec<i64>,
@@ -33,7 +33,7 @@ pub struct Known {
 
 const DELETED: TimeRange = TimeRange { start: 20, end: 42 };
 
-/// Writes, a delete, snapshots and merges. The commit loop runs beside it.
+/// Runs writes, a delete, snapshots and compactions. The commit loop must be running.
 pub async fn workload(store: &Store<SimDisk>, known: &RefCell<Known>) -> tidemark_engine::Result<()> {
     let mut now = SECOND;
     for batch in 0..BATCHES {
@@ -43,7 +43,7 @@ pub async fn workload(store: &Store<SimDisk>, known: &RefCell<Known>) -> tidemar
         known.borrow_mut().acknowledged.push(batch);
         now += SECOND;
         if batch % 3 == 2 {
-            // Cold enough for a snapshot, and once for a full merge.
+            // Pause long enough for a snapshot, and once for a full compaction.
             now += if batch == 8 { 20 * SECOND } else { 6 * SECOND };
             settle(store, now).await?;
         }
@@ -63,7 +63,8 @@ pub async fn workload(store: &Store<SimDisk>, known: &RefCell<Known>) -> tidemar
     Ok(())
 }
 
-/// The possible contents: with and without the batch under way, with and without an unanswered delete.
+/// Returns every valid state of the store. An unacknowledged batch or delete may or may not have been
+/// applied.
 pub fn possible(known: &Known) -> Vec<Model> {
     let mut contents = Vec::new();
     for with_under_way in [false, true] {

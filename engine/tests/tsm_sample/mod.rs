@@ -1,4 +1,4 @@
-//! One TSM file with every kind of thing in it, the same on every run.
+//! A deterministic sample TSM file that uses every feature of the format.
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
@@ -12,7 +12,7 @@ pub const PATH: &str = "data/7/12/1.tsm";
 
 pub fn disk() -> SimDisk {
     let disk = SimDisk::new(1);
-    block_on(disk.create_dir_all("data/7/12")).expect("a folder");
+    block_on(disk.create_dir_all("data/7/12")).expect("directory is created");
     disk
 }
 
@@ -21,7 +21,7 @@ pub fn file_bytes(disk: &SimDisk) -> Vec<u8> {
     files.into_iter().find(|(path, _)| path.ends_with("1.tsm")).expect("the file").1
 }
 
-/// A row's fields.
+/// Returns the value of `field` in a row, if the row has one.
 fn value(series: i64, row: i64, field: &str) -> Option<Value> {
     let noise = (series * 31 + row) * 7919 % 1009;
     Some(match field {
@@ -88,11 +88,11 @@ pub fn write(disk: &SimDisk, temperature: Temperature) -> FileMeta {
     })
 }
 
-/// All a file answers, so that two readings can be compared.
+/// Everything that can be read from a file, in comparable form.
 #[derive(Debug, PartialEq, Default)]
 pub struct Contents {
     pub meta: FileMeta,
-    /// Key, field, times and values, block after block.
+    /// The series key, field name, timestamps and values of each column of each block.
     pub columns: Vec<(Vec<u8>, Vec<u8>, Vec<i64>, Column)>,
     pub summaries: Vec<String>,
     pub schema: Vec<String>,
