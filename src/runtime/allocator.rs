@@ -1,21 +1,22 @@
-//! How long the process keeps memory that was freed.
+//! Configures how long the allocator retains freed memory.
 //!
-//! Every snapshot frees a generation of the cache that the next writes fill again. mimalloc by itself gives what was free for
-//! a second back to the kernel, when memory is next asked for: just before it is needed again, page by page. A page
-//! given back and taken anew costs more than what is written into it.
+//! Every snapshot frees a cache generation, which the next writes fill again. By default, mimalloc returns
+//! memory that has been free for a second to the kernel on the next allocation, just before it is needed
+//! again. Releasing a page and faulting it back in costs more than filling it.
 
 use std::ffi::{c_int, c_long};
 use std::time::Duration;
 
-/// Memory freed once in a while, by a burst or a huge query, is given back after this time.
+/// Memory that stays free for this long, such as after a burst or a large query, is returned to the kernel.
 const KEPT: Duration = Duration::from_secs(300);
 
-/// `mi_option_purge_delay` of mimalloc 3, which its binding does not name.
+/// `mi_option_purge_delay` in mimalloc 3. The Rust binding has no constant for it.
 const PURGE_DELAY: c_int = 15;
 
-/// Has the allocator keep freed memory for [`KEPT`]. What `MIMALLOC_PURGE_DELAY` of the environment says goes first.
+/// Makes the allocator retain freed memory for [`RETENTION`]. The `MIMALLOC_PURGE_DELAY` environment variable
+/// takes precedence.
 pub fn keep_freed_memory() {
-    // SAFETY: the allocator takes any option and any value, and ignores options it does not have.
+    // SAFETY: mimalloc accepts any option and value, and ignores unknown options.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, KEPT.as_millis() as c_long) }
 }
 
@@ -25,9 +26,10 @@ mod tests {
 
     #[test]
     fn the_option_is_the_delay_of_giving_memory_back() {
-        // SAFETY: as above.
+        // SAFETY: mimalloc accepts any option number.
         let delay = || unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) };
-        // A second, in milliseconds, is the value mimalloc documents; the options beside it are switches and counts.
+        // The documented default is 1,000 ms. The adjacent options are flags and counts, so they would not
+        // match.
         assert_eq!(delay(), 1_000);
         keep_freed_memory();
         assert_eq!(delay(), 300_000);

@@ -1,17 +1,19 @@
-//! The real side of the runtime door: one pinned glommio executor per core.
+//! The production runtime: one pinned glommio executor per core.
 //!
-//! Known defects of this glommio are worked around here.
+//! This module works around the following defects in glommio:
 //!
-//! * An executor goes to sleep although a task could run when a turn is over before it began (the machine let another
-//!   process run, and the turn's timer rang meanwhile). Timers end such a sleep: those of [`ticker`] after a turn that was
-//!   used up and while there is work now and then, [`beats`] always. What they wake may be left undone too: then an
-//!   [`Alarm`] rings. The turn in which they are set is as long as it takes, see [`FIRST_TURN`].
-//! * A queue that becomes busy anew is given the least virtual time of all, and every event of a socket ends the turn at
-//!   hand. Writes that come in small pieces so leave queries less than their share; a [`short_query`] therefore keeps its turn for
-//!   longer.
-//! * A panic in a task would leave a core half alive; panics abort the process instead.
-//! * Unfinished tasks are dropped after the executor has stopped, when spawning panics; see [`spawn_into`]. The blocking thread
-//!   panics if a call outlives the executor; see [`finish_blocking_calls`].
+//! * **Missed wakeups.** If a time slice expires before it starts, because the OS ran another process in the
+//!   meantime, the executor can sleep although a task is runnable. Timers bound such sleeps. The [`ticker`]
+//!   timers run while the core has work and after a fully used time slice, and the [`heartbeat`] always runs.
+//!   The tasks that these timers wake can be missed too, so an [`Alarm`] backs them up. The time slice that
+//!   first sets the timers is effectively unlimited; see [`FIRST_SLICE`].
+//! * **Unfair scheduling.** A queue that becomes active gets the lowest virtual time, and every socket event
+//!   ends the current time slice. Writes that arrive in small chunks therefore leave queries less than their
+//!   share. To compensate, a [`short_query`] gets longer time slices.
+//! * **Panics.** A panic in a task would leave the core partly working, so panics abort the process instead.
+//! * **Shutdown.** Unfinished tasks are dropped after the executor has stopped, and spawning panics at that
+//!   point; see [`spawn_into`]. The blocking thread panics if a call outlives the executor; see
+//!   [`finish_blocking_calls`].
 
 mod alarm;
 mod awake;
@@ -39,45 +41,48 @@ use self::ticker::{Ticker, ticked};
 use super::host::{MEMLOCK_BYTES_PER_CORE, step_behind_cores};
 use super::{Door, LocalFuture, Priority, Runtime};
 
-/// An idle core looks for work this long before it sleeps: a message between busy cores then costs 7 µs, not 25.
-/// Longer burns CPU beside other processes.
+/// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
+/// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
 const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
 
-/// Registered memory for reads of one ring; there are three per core. Less is taken where the limit of locked
-/// memory asks for it: what does not fit into it is read into other memory.
+/// Size of the registered read buffers for each of a core's three rings. The size is reduced to fit the
+/// locked memory limit. Reads that do not fit use ordinary memory.
 const IO_MEMORY_BYTES: usize = 4 << 20;
 const IO_MEMORY_BYTES_MIN: usize = 64 << 10;
 
-/// What the kernel locks for the three rings themselves. Without it a core cannot begin.
+/// Memory that the kernel locks for the three rings themselves. A core cannot start without it.
 const RINGS_BYTES: usize = 64 << 10;
 const _: () = assert!(RINGS_BYTES + 3 * IO_MEMORY_BYTES_MIN <= MEMLOCK_BYTES_PER_CORE as usize);
 
-/// Timers behind the heartbeat. A core sleeps for good only when the machine stood still until the last one was due,
-/// two to 400 seconds, and once more just then.
+/// Number of backup timers for the heartbeat. A core can only sleep forever if the machine is paused until
+/// the last one is due (2 to 400 seconds) and is paused again at that moment.
 const BEATS_MISSED_MAX: usize = 3;
 
-/// How long a core works for queries before it looks for messages of other cores and finished I/O.
-/// A write goes through about eight such looks, so that they make its latency beside queries. Shorter turns cost queries
-/// more: 2 % at 250 µs, 4 % at 100 µs, 6 % at 50 µs.
+/// Time slices for queries, after which a core polls for messages from other cores and completed I/O.
+///
+/// A write needs about eight such polls, so these values determine write latency while queries run. Shorter
+/// slices slow queries down: by 2% at 250 µs, 4% at 100 µs, and 6% at 50 µs.
 const ANSWER_LOOKS: Duration = Duration::from_micros(150);
 const QUERY_LOOKS: Duration = Duration::from_micros(100);
 
-/// How long a core works for anything else before it looks. At 5 ms (and 100 ms in the background) a message between busy cores waited for most of
-/// a write's and a query's time.
+/// Time slice for all other work. With 5 ms (and 100 ms for background work), waiting for messages between
+/// busy cores dominated write and query latency.
 const TURN: Duration = Duration::from_micros(500);
 
-/// How long the turn may be in which a core begins. It does nothing but to set the timers, and ends when it has. One of 500 µs
-/// was over before it began in one start of a thousand beside busy threads: with no timer set yet that core slept for good.
+/// Length of a core's first time slice, which only sets the timers and then ends.
+///
+/// With 500 µs on a busy machine, the slice expired before it started in one of a thousand startups. The core
+/// then slept forever, because no timer was set yet.
 const FIRST_TURN: Duration = Duration::from_secs(3600);
 
-/// Shares of a core's time when all queues are busy, and how long a turn of theirs may be.
+/// Returns a queue's CPU shares, which apply when all queues are busy, and its maximum time slice.
 ///
-/// glommio takes the shortest of those that wait for their turn when another one joins them; the one that works then
-/// is not asked. So none may be much longer than the others: with 2 ms for `Control`, everything had turns of 2 ms
-/// whenever a task of `Control` became ready in the midst of one.
+/// When a queue becomes active, glommio uses the shortest slice among the waiting queues and ignores the
+/// running one. No slice may therefore be much longer than the others. With 2 ms for `Control`, every queue
+/// got 2 ms slices whenever a `Control` task became ready during a slice.
 ///
-/// glommio knows no more than 1,000 shares. A query that has become long gets a seventh of a core that has writes to do all
-/// the time, and as much as the background: with 400 shares it had two fifths, and writes beside it waited for that.
+/// glommio allows at most 1,000 shares. On a core that is saturated with writes, a long query gets one
+/// seventh of the time, the same as background work. With 400 shares it got two fifths, which delayed writes.
 fn shares(priority: Priority) -> (Shares, Latency) {
     match priority {
         Priority::Control => (Shares::Static(1000), Latency::Matters(TURN)),
@@ -88,17 +93,17 @@ fn shares(priority: Priority) -> (Shares, Latency) {
     }
 }
 
-/// From when on all cores of the process count monotonic time.
+/// The origin of monotonic time for all cores.
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 struct Core {
     queues: [TaskQueueHandle; 5],
     random: Cell<u64>,
-    /// Beside queries, and beside other work.
+    /// The ticker for queries, followed by the ticker for other work.
     tickers: [Rc<Ticker>; 2],
     awake: Rc<Awake>,
     beats: Rc<Beats>,
-    /// The query that runs says that it is a long one.
+    /// Set when the running query marks itself as long.
     is_long_said: Rc<Cell<bool>>,
 }
 
@@ -107,7 +112,7 @@ thread_local! {
     static HAS_ENDED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Starts a task, or drops it if the core has ended. That makes it safe to spawn in any `Drop`.
+/// Spawns a task, or drops it if the core has stopped. This makes spawning safe in any `Drop` implementation.
 fn spawn_into(queue: TaskQueueHandle, task: impl Future<Output = ()> + 'static) {
     if !HAS_ENDED.get() {
         glommio::spawn_local_into(task, queue).expect("a core's queues live as long as the core").detach();
@@ -135,7 +140,7 @@ impl Core {
         ShortQuery::new(task, ticker, self.queue(Priority::Query), is_long_said)
     }
 
-    /// Starts a query among the answers.
+    /// Spawns a query in the interactive queue.
     fn spawn_query(&self, task: LocalFuture<()>, ticker: Rc<Ticker>) {
         let query = self.short_query(task, &ticker);
         spawn_into(self.queue(Priority::Answer), query.guarded(ticker));
@@ -150,7 +155,7 @@ impl Core {
         Rc::clone(&self.tickers[usize::from(!is_query)])
     }
 
-    /// Whether there was work just now.
+    /// Returns whether the core has run any work recently.
     fn is_working(&self) -> bool {
         self.tickers.iter().any(|ticker| ticker.is_quick.get())
     }
@@ -208,7 +213,7 @@ impl Door for Core {
     fn begin_query(&self, task: LocalFuture<()>, is_enough: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
         let (answers, ticker) = (self.queue(Priority::Answer), Rc::clone(&self.tickers[0]));
         if !self.is_calm() || glommio::executor().current_task_queue() != answers {
-            // Or a connection on its way there.
+            // The core is busy, or the connection has not moved to the interactive queue yet.
             self.spawn_query(task, ticker);
             return Box::pin(std::future::ready(()));
         }
@@ -259,17 +264,18 @@ impl Door for Core {
     }
 
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {
-        // When its queue is full the work is dropped, which the asker sees.
+        // If the queue is full, the work is dropped and the caller gets `None`.
         let _ = helper().try_send(work);
     }
 }
 
-/// Work waiting for the helper thread; more is a sign of an attack on passwords, and is refused.
+/// Capacity of the helper thread's queue. Further work is rejected, because a longer queue suggests a
+/// password-guessing attack.
 const HELPER_QUEUE_MAX: usize = 1024;
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// The one helper thread, started when it is first needed.
+/// Returns the queue of the process's helper thread, starting the thread on first use.
 fn helper() -> &'static flume::Sender<Work> {
     static HELPER: std::sync::OnceLock<flume::Sender<Work>> = std::sync::OnceLock::new();
     HELPER.get_or_init(|| {
@@ -282,13 +288,13 @@ fn helper() -> &'static flume::Sender<Work> {
                     work();
                 }
             })
-            .expect("a thread can be started");
+            .expect("failed to spawn the helper thread");
         sender
     })
 }
 
-/// Starts one thread pinned to `cpu`, which runs what `life` makes until it ends. `memlock_bytes` is its part of the limit
-/// of locked memory.
+/// Spawns a thread, pinned to `cpu` if given, that runs the future returned by `main` to completion.
+/// `memlock_bytes` is this core's share of the locked memory limit.
 pub fn start_core<F, T>(
     core: usize,
     cpu: Option<usize>,
@@ -308,7 +314,7 @@ where
         .name(&format!("core-{core}"))
         .spin_before_park(SPIN_BEFORE_PARK)
         .io_memory(io_memory)
-        // Of the queue a core begins in.
+        // Applies to the default queue, in which the core starts.
         .preempt_timer(FIRST_TURN)
         .spawn(move || async move {
             let _ = begin.send(());
@@ -316,13 +322,15 @@ where
             let core = Rc::new(Core::new(seed));
             let working = Rc::clone(&core);
             let alarm = Alarm::new(BEATS_MISSED_MAX);
-            // Before anything waits: the heart may be the first that is left undone.
+            // Set the alarm before anything waits, because the heartbeat task itself may miss its first
+            // wakeup.
             alarm.set(AFTER_WORK);
             let heart = Rc::clone(&core.beats).beat(alarm, move || working.is_working());
             let control = core.queue(Priority::Control);
             spawn_into(control, heart);
             let living = async move {
-                // What another thread answers is seen in the next turn, which is one of this queue.
+                // Wait for another thread, which ends the long first slice. The next slice uses this queue's
+                // length.
                 glommio::executor().spawn_blocking(|| ()).await;
                 let outcome = life(Runtime::new(core)).await;
                 finish_blocking_calls().await;
@@ -344,18 +352,19 @@ pub struct CoreThread<T: Send + 'static> {
 }
 
 impl<T: Send + 'static> CoreThread<T> {
-    /// Waits until the core runs, or has found that it cannot: then nobody else would ever hear of it.
+    /// Waits until the core is running. Returns its error if it failed to start, which would otherwise go
+    /// unnoticed.
     pub fn begun(self) -> std::io::Result<Self> {
         match self.begun.recv() {
             Ok(()) => Ok(self),
             Err(_) => match self.join() {
-                Ok(_) => Err(std::io::Error::other("it ended at once")),
+                Ok(_) => Err(std::io::Error::other("the thread exited immediately")),
                 Err(error) => Err(error),
             },
         }
     }
 
-    /// Waits for the core's end.
+    /// Waits for the core to exit.
     pub fn join(self) -> std::io::Result<T> {
         self.handle.join().map_err(|error| std::io::Error::other(error.to_string()))
     }
@@ -369,7 +378,7 @@ mod tests {
     use super::*;
     use crate::runtime::AWAKE_MAX;
 
-    /// Works for some time in small pieces.
+    /// Spins for `time`, yielding every 100 µs.
     async fn work(time: Duration) {
         let begun = Instant::now();
         while begun.elapsed() < time {
@@ -381,7 +390,8 @@ mod tests {
         }
     }
 
-    /// Works for less than makes a query a long one; whether another process took the processor in its midst, which counts as work.
+    /// Spins for less than the long query threshold. Returns whether the thread was descheduled meanwhile,
+    /// because that time also counts toward the threshold.
     async fn work_briefly() -> bool {
         let begun = Instant::now();
         work(SHORT_QUERY / 4).await;
@@ -389,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes the processors from the tests beside it"]
+    #[ignore = "starves concurrent tests of CPU time"]
     fn a_core_begins_also_when_its_processor_is_busy_with_other_threads() {
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -410,7 +420,7 @@ mod tests {
                 (0..20).any(|_| all_begun.recv_timeout(Duration::from_secs(20)).is_err())
             });
             is_over.store(true, Ordering::Relaxed);
-            assert_eq!(failed, None, "a core that does nothing");
+            assert_eq!(failed, None, "a core failed to start");
         });
     }
 
@@ -427,8 +437,8 @@ mod tests {
                     let is_disturbed = work_briefly().await;
                     let still = queue();
                     work(SHORT_QUERY * 2).await;
-                    ask.send_async(20).await.expect("there is another thread");
-                    let heard = answered.recv_async().await.expect("it answers");
+                    ask.send_async(20).await.expect("the other thread is running");
+                    let heard = answered.recv_async().await.expect("the other thread responds");
                     (is_disturbed, (first == still, first == queue(), heard))
                 });
                 let (is_disturbed, found) = found.await.expect("it ran");
@@ -477,7 +487,7 @@ mod tests {
             futures_lite::future::poll_once(slow_call).await;
         });
         core.expect("started").join().expect("ended");
-        assert_eq!(is_done.try_recv(), Ok(()), "the blocking thread panics if it responds to no executor");
+        assert_eq!(is_done.try_recv(), Ok(()), "the blocking thread panics if its executor is gone");
     }
 
     #[test]
@@ -489,7 +499,7 @@ mod tests {
                 core.count_as_long().await;
                 let said = core.is_long_query();
                 let other = core.clone();
-                // What one query says is not said of the next.
+                // The mark must not carry over to the next query.
                 let next = core.run(Priority::Query, async move {
                     futures_lite::future::yield_now().await;
                     other.is_long_query()
@@ -514,7 +524,7 @@ mod tests {
                 let done = Rc::new(Cell::new(false));
                 let is_done = Rc::clone(&done);
                 core.begin_query(async move { is_done.set(true) }, || false).await;
-                assert!(done.get(), "it needs no task of its own");
+                assert!(done.get(), "a short query must complete inline");
                 loop {
                     let (pieces, received) = flume::unbounded();
                     let first = received.clone();
@@ -582,12 +592,12 @@ mod tests {
                     futures_lite::future::yield_now().await;
                 }
                 turns.sort_unstable();
-                // Of every two turns one was long.
+                // Check the 75th percentile, which catches every second slice being too long.
                 turns[turns.len() * 3 / 4]
             });
             found.await
         });
         let turn = core.expect("started").join().expect("ended").expect("it ran");
-        assert!(turn < TURN * 2, "a quarter of the turns is longer than {turn:?}");
+        assert!(turn < TURN * 2, "a quarter of the time slices are longer than {turn:?}");
     }
 }

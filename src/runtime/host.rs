@@ -1,24 +1,24 @@
-//! What the machine gives this process: CPUs, memory, limits, io_uring. Asked once, at start.
+//! Detects the resources available to the process at startup: CPUs, memory, resource limits and io_uring.
 
 use std::fs;
 use std::path::PathBuf;
 
-/// What was found.
+/// The resources available to the process.
 #[derive(Debug, Clone)]
 pub struct Host {
     /// CPUs the process may run on.
     pub cpus: Vec<usize>,
-    /// CPU time it may use, in whole CPUs, rounded up.
+    /// The CPU quota in whole CPUs, rounded up.
     pub cpu_quota: usize,
-    /// Memory it may use: the smaller of the machine's and the control group's.
+    /// The machine's memory or the cgroup's memory limit, whichever is smaller.
     pub memory_bytes: u64,
-    /// Memory it may lock.
+    /// The locked memory limit.
     pub memlock_bytes: u64,
-    /// Files it may have open.
+    /// The open file limit.
     pub files: u64,
 }
 
-/// Raises what can be raised, and looks.
+/// Raises the soft resource limits, disables transparent huge pages, and returns the available resources.
 pub fn survey() -> Host {
     refuse_huge_pages();
     let cpus = allowed_cpus();
@@ -33,55 +33,57 @@ pub fn survey() -> Host {
     }
 }
 
-/// Descriptors that must be free for a process to work: every connection needs one, and every query some.
+/// Minimum number of free file descriptors. Each connection needs one, and each query needs several.
 const FILES_FREE_MIN: usize = 8;
 
-/// What is wrong when hardly any more files or connections can be opened.
+/// Returns an error message if the process has almost run out of file descriptors.
 pub fn short_of_files() -> Option<String> {
-    // SAFETY: each call makes a descriptor of its own, which is closed below; a failure is a negative number.
+    // SAFETY: `eventfd` takes no pointers. It returns a new descriptor, which is closed below, or a negative
+    // number.
     let opened: Vec<i32> =
         (0..FILES_FREE_MIN).map(|_| unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }).collect();
     let is_short = opened.iter().any(|descriptor| *descriptor < 0);
     for descriptor in opened.into_iter().filter(|descriptor| *descriptor >= 0) {
-        // SAFETY: it was made above, and nobody else knows it.
+        // SAFETY: the descriptor was opened above and is not shared.
         unsafe { libc::close(descriptor) };
     }
     is_short.then(|| "too many open files and connections: raise the limit with ulimit -n".to_owned())
 }
 
-/// Keeps the kernel from backing memory with huge pages unasked: bodies and batches come and go, and clearing two
-/// megabytes for each costs more CPU, and holds more memory, than the larger pages save.
+/// Disables transparent huge pages. Request bodies and batches are short-lived, and zeroing 2 MB for each
+/// costs more CPU time and memory than the larger pages save.
 fn refuse_huge_pages() {
-    // SAFETY: prctl with these numbers changes a flag of the process and touches no memory. Where it fails all is as before.
+    // SAFETY: this `prctl` call only sets a process flag and accesses no memory. A failure changes nothing.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
 }
 
-/// How far behind the cores' threads a thread stands that works beside them: it gets a tenth of a busy processor.
+/// Nice value for auxiliary threads, which gives them about a tenth of a busy CPU.
 const BEHIND: libc::c_int = 10;
 
-/// Has the calling thread run where there is time left: on all processors of the process's first thread (one that a
-/// core starts would have that core's alone), and behind the cores.
+/// Lowers the calling thread's priority below that of the cores, and lets it run on all CPUs of the main
+/// thread. A thread spawned by a core would otherwise inherit that core's single CPU.
 pub fn step_behind_cores() {
-    // SAFETY: the calls fill or read a set of this size on the stack, or take plain numbers. What fails leaves all as before.
+    // SAFETY: the calls take integers or a CPU set on the stack with its correct size. A failure changes
+    // nothing.
     unsafe {
         let mut cpus: libc::cpu_set_t = std::mem::zeroed();
         let bytes = size_of_val(&cpus);
         if libc::sched_getaffinity(libc::getpid(), bytes, &mut cpus) == 0 {
             libc::sched_setaffinity(0, bytes, &cpus);
         }
-        // Who started the process may have put it further behind already.
+        // The process may have been started with an even higher nice value.
         let behind = libc::getpriority(libc::PRIO_PROCESS, 0).max(BEHIND);
         libc::setpriority(libc::PRIO_PROCESS, libc::gettid() as libc::id_t, behind);
     }
 }
 
-/// Locked memory that one core needs at least: its rings, and some memory they read into.
+/// Minimum locked memory per core, for its rings and read buffers.
 pub const MEMLOCK_BYTES_PER_CORE: u64 = 256 << 10;
 
-/// The executor asks for that much, however few cores there are.
+/// Minimum locked memory that the executor requires, regardless of the number of cores.
 pub const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 
-/// Operations of io_uring the cores cannot do without.
+/// The io_uring operations that the cores require.
 const OPERATIONS: [(u8, &str); 9] = [
     (io_uring::opcode::Nop::CODE, "nop"),
     (io_uring::opcode::Read::CODE, "read"),
@@ -94,35 +96,37 @@ const OPERATIONS: [(u8, &str); 9] = [
     (io_uring::opcode::Statx::CODE, "statx"),
 ];
 
-/// One clear sentence when something is missing that the server cannot run without.
+/// Checks that the host can run `cores` cores. The error says what is missing and how to fix it.
 pub fn check(host: &Host, cores: usize) -> Result<(), String> {
     let ring = io_uring::IoUring::new(8).map_err(|error| match error.raw_os_error() {
-        Some(libc::EPERM) | Some(libc::EACCES) => "io_uring is forbidden to this process: set the sysctl \
-             kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's seccomp profile"
+        Some(libc::EPERM) | Some(libc::EACCES) => "io_uring is not permitted for this process: set the \
+             sysctl kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's \
+             seccomp profile"
             .to_owned(),
         Some(libc::ENOSYS) => {
-            "this kernel has no io_uring: Linux 5.11 or newer is needed (and a seccomp profile that does not hide it)"
+            "io_uring is not available: Linux 5.11 or newer is required, and the seccomp profile \
+             must allow io_uring"
                 .to_owned()
         }
         Some(libc::ENOMEM) => format!(
-            "the limit of locked memory is too small for io_uring: {} bytes; raise it with ulimit -l or \
-             LimitMEMLOCK=infinity",
+            "the locked memory limit of {} bytes is too low for io_uring: raise it with ulimit -l \
+             or LimitMEMLOCK=infinity",
             host.memlock_bytes
         ),
-        _ => format!("io_uring does not work here: {error}"),
+        _ => format!("failed to set up io_uring: {error}"),
     })?;
     let mut probe = io_uring::Probe::new();
     ring.submitter().register_probe(&mut probe).map_err(|error| {
-        format!("io_uring does not tell what it can do: {error}; Linux 5.11 or newer is needed")
+        format!("failed to probe io_uring operations: {error}; Linux 5.11 or newer is required")
     })?;
     if let Some((_, name)) = OPERATIONS.iter().find(|(code, _)| !probe.is_supported(*code)) {
-        return Err(format!("io_uring lacks the operation {name:?}: Linux 5.11 or newer is needed"));
+        return Err(format!("io_uring does not support {name:?}: Linux 5.11 or newer is required"));
     }
     let needed = (MEMLOCK_BYTES_PER_CORE * cores as u64).max(MEMLOCK_BYTES_MIN);
     if host.memlock_bytes < needed {
         return Err(format!(
-            "the limit of locked memory is {} bytes, {cores} cores need {needed}: raise it with ulimit -l {} or \
-             LimitMEMLOCK=infinity, or set [engine] cores to less",
+            "the locked memory limit is {} bytes, but {cores} cores need {needed}: raise it with \
+             ulimit -l {} or LimitMEMLOCK=infinity, or reduce [engine] cores",
             host.memlock_bytes,
             needed / 1024
         ));
@@ -130,19 +134,21 @@ pub fn check(host: &Host, cores: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Why a core could not begin, with what to change. The limit of locked memory is that of a user, not of a process.
+/// Formats the error for a core that failed to start. The locked memory limit applies per user, so other
+/// processes can exhaust it.
 pub fn core_refused(host: &Host, core: usize, error: &std::io::Error) -> String {
     format!(
-        "core {core} cannot start: {error}; where the user's limit of locked memory ({} bytes) is used up, by other \
-         processes too, raise it with ulimit -l or LimitMEMLOCK=infinity, or set [engine] cores to less",
+        "failed to start core {core}: {error}; if this user's processes have exhausted the locked \
+         memory limit ({} bytes), raise it with ulimit -l or LimitMEMLOCK=infinity, or reduce \
+         [engine] cores",
         host.memlock_bytes
     )
 }
 
-/// Raises a soft limit to the hard one; the limit after that.
+/// Raises a soft limit to the hard limit and returns the resulting limit.
 fn raise(resource: libc::__rlimit_resource_t) -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: plain system calls on a struct of our own.
+    // SAFETY: both calls receive a pointer to a valid local `rlimit`.
     unsafe {
         if libc::getrlimit(resource, &mut limit) != 0 {
             return 0;
@@ -153,7 +159,7 @@ fn raise(resource: libc::__rlimit_resource_t) -> u64 {
 }
 
 fn allowed_cpus() -> Vec<usize> {
-    // SAFETY: the set is plain bits of our own, as large as the call is told.
+    // SAFETY: an all-zero `cpu_set_t` is valid, and the call receives its correct size.
     let set = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         if libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &mut set) != 0 {
@@ -161,7 +167,7 @@ fn allowed_cpus() -> Vec<usize> {
         }
         set
     };
-    // SAFETY: the position is below CPU_SETSIZE.
+    // SAFETY: the index is below `CPU_SETSIZE`.
     (0..libc::CPU_SETSIZE as usize).filter(|&cpu| unsafe { libc::CPU_ISSET(cpu, &set) }).collect()
 }
 
@@ -173,11 +179,13 @@ fn machine_memory() -> u64 {
     kib.map_or(1 << 30, |kib| kib * 1024)
 }
 
-/// What control groups allow this process. Version 1 has a tree per resource, version 2 one for all.
+/// Reads the process's cgroup limits. cgroup v1 has one hierarchy per controller, and v2 has a single
+/// hierarchy.
 struct ControlGroups {
-    /// `/proc/self/cgroup`: a line `number:resources:path` for each tree; version 2 names no resources.
+    /// The contents of `/proc/self/cgroup`, with one `id:controllers:path` line per hierarchy. The controller
+    /// list is empty for v2.
     own: String,
-    /// `/sys/fs/cgroup`, where all trees are.
+    /// The directory that contains all hierarchies, normally `/sys/fs/cgroup`.
     root: PathBuf,
 }
 
@@ -187,8 +195,8 @@ impl ControlGroups {
         Self { own, root: PathBuf::from("/sys/fs/cgroup") }
     }
 
-    /// The folders of this process's group and its parents, outermost first. In a container the path may be that of the
-    /// machine: then its root alone is there to be read.
+    /// Returns the directories of the process's cgroup and its ancestors, outermost first. In a container the
+    /// path may refer to the host's hierarchy, in which case only the root directory exists.
     fn folders(&self, resource: &str) -> Vec<PathBuf> {
         let mut found = Vec::new();
         for line in self.own.lines() {
@@ -197,7 +205,7 @@ impl ControlGroups {
             if !resources.split(',').any(|name| name == resource) {
                 continue;
             }
-            // A tree has the name of all its resources, and mostly links with the name of each.
+            // A hierarchy is named after all of its controllers, and usually has a symlink for each one.
             let roots = [self.root.join(resources), self.root.join(resource)];
             let Some(root) = roots.into_iter().find(|root| root.is_dir()) else { continue };
             found.push(root.clone());
@@ -210,7 +218,7 @@ impl ControlGroups {
         found
     }
 
-    /// The least limit of all groups.
+    /// Returns the lowest memory limit of these cgroups.
     fn memory(&self) -> Option<u64> {
         let number = |file: PathBuf| fs::read_to_string(file).ok()?.trim().parse().ok();
         let second = self.folders("").into_iter().map(|folder| folder.join("memory.max"));
@@ -218,7 +226,7 @@ impl ControlGroups {
         second.chain(first).filter_map(number).min()
     }
 
-    /// The least quota of all groups, in whole CPUs, rounded up.
+    /// Returns the lowest CPU quota of these cgroups, in whole CPUs, rounded up.
     fn cpus(&self) -> Option<usize> {
         let text = |file: PathBuf| fs::read_to_string(file).ok();
         let second = self.folders("").into_iter().filter_map(|folder| {
@@ -228,7 +236,7 @@ impl ControlGroups {
         let first = self.folders("cpu").into_iter().filter_map(|folder| {
             Some((text(folder.join("cpu.cfs_quota_us"))?, text(folder.join("cpu.cfs_period_us"))?))
         });
-        // Without a quota it is "max" in version 2, -1 in version 1.
+        // An unlimited quota is "max" in v2 and -1 in v1. Neither parses as `u64`.
         let quotas = second.chain(first).filter_map(|(quota, period)| {
             let (quota, period): (u64, u64) = (quota.trim().parse().ok()?, period.trim().parse().ok()?);
             Some(quota.div_ceil(period.max(1)) as usize)
@@ -274,7 +282,8 @@ mod tests {
         ];
         let own = "5:memory:/docker/x\n4:cpu,cpuacct:/docker/x\n1:name=systemd:/docker/x\n0::/\n";
         check(own, &first, (Some(2), Some(2000)));
-        // In a container the group is the root of what can be seen; the tree may have a link's name.
+        // In a container, the process's cgroup is the visible root, and the hierarchy may be named after one
+        // controller.
         let seen = [("cpu/cpu.cfs_quota_us", "50000\n"), ("cpu/cpu.cfs_period_us", "100000\n")];
         check("4:cpu,cpuacct:/docker/x\n", &seen, (Some(1), None));
         check("", &[], (None, None));
@@ -285,9 +294,10 @@ mod tests {
         let all = allowed_cpus();
         let first = all[0];
         let thread = std::thread::spawn(move || {
-            // SAFETY: the set is plain bits of our own, as large as the call is told; 0 is this thread.
+            // SAFETY: `getpriority` takes no pointers. ID 0 refers to the calling thread.
             let nice = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
-            // SAFETY: as above; the processor is below CPU_SETSIZE.
+            // SAFETY: an all-zero `cpu_set_t` is valid, its size is passed correctly, and the CPU index is
+            // below `CPU_SETSIZE`.
             unsafe {
                 let mut one: libc::cpu_set_t = std::mem::zeroed();
                 libc::CPU_SET(first, &mut one);

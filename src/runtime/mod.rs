@@ -1,8 +1,11 @@
-//! DOOR 3: tasks, time, chance, and what lies between cores.
+//! The runtime abstraction: tasks, time, randomness and communication between cores.
 //!
-//! A [`Runtime`] is one core's handle, cheap to clone. [`glommio`] is the real side (pinned threads on io_uring), `sim`
-//! the seeded one (one thread, virtual time, chosen interleaving). Between cores go flume channels: they work on any
-//! executor and wake a core that sleeps. The only shared mutable state of the process is here ([`Gauges`]).
+//! A [`Runtime`] is a cheaply cloneable handle to one core. [`glommio`] is the production implementation,
+//! with pinned threads on io_uring. `sim` is the simulated one, with a single thread, virtual time, and a
+//! task order determined by a seed.
+//!
+//! Cores communicate through flume channels, which work on any executor and wake a sleeping core. [`Gauges`]
+//! holds the only mutable state that cores share.
 
 pub mod allocator;
 pub mod glommio;
@@ -20,23 +23,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-/// A query keeps its core awake so long for what another core is about to send, where nothing else goes on: the other core
-/// takes 100 to 150 µs to wake up and to answer something short.
+/// How long a query on an otherwise idle core spins while it waits for another core. The other core needs 100
+/// to 150 µs to wake up and respond to a short request.
 pub const AWAKE_MAX: Duration = Duration::from_micros(150);
 
-/// From one beat of a core to the next.
+/// Time between a core's housekeeping ticks.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// Which of a core's queues a task stands in; each has its share of the core's time.
+/// Selects one of a core's task queues. Each queue has its own share of the core's time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Priority {
-    /// Answers others wait for: the catalogue, field types, mailboxes, timers.
+    /// Work that other tasks wait for: cluster metadata, field types, mailboxes and timers.
     Control,
     /// Connections and writes.
     Ingest,
-    /// Connections that ask; and every [`Self::Query`] at first.
+    /// Connections that send queries. Every [`Self::Query`] task also starts here.
     Answer,
-    /// Scans and what follows them.
+    /// Scans and the processing of their results.
     Query,
     /// Snapshots and compaction.
     Background,
@@ -49,7 +52,7 @@ impl Priority {
         match self {
             Self::Control => "control",
             Self::Ingest => "ingest",
-            Self::Answer => "answer",
+            Self::Answer => "interactive",
             Self::Query => "query",
             Self::Background => "background",
         }
@@ -58,50 +61,50 @@ impl Priority {
 
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// What the two sides implement.
+/// The operations behind [`Runtime`], implemented for production and for simulation.
 pub trait Door {
     fn spawn(&self, priority: Priority, task: LocalFuture<()>);
-    /// See [`Runtime::spawn_between_nodes`].
+    /// See [`Runtime::spawn_transport`].
     fn spawn_between_nodes(&self, priority: Priority, task: LocalFuture<()>) {
         self.spawn(priority, task);
     }
-    /// See [`Runtime::rest`].
+    /// See [`Runtime::mark_idle`].
     fn rest(&self) {}
-    /// Whether the running task is part of a query that has worked for long.
+    /// See [`Runtime::is_long_query`].
     fn is_long_query(&self) -> bool {
         false
     }
-    /// See [`Runtime::count_as_long`].
+    /// See [`Runtime::mark_long_query`].
     fn count_as_long(&self) {}
-    /// Starts a part of such a query.
+    /// Spawns a task that is part of a long query.
     fn spawn_long_query(&self, task: LocalFuture<()>) {
         self.spawn(Priority::Query, task);
     }
-    /// Begins a query in the running task; what is left of it when `is_enough` goes on as a task of its own.
+    /// See [`Runtime::begin_query`].
     fn begin_query(&self, task: LocalFuture<()>, is_enough: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
         let _ = is_enough;
         self.spawn(Priority::Query, task);
         Box::pin(std::future::ready(()))
     }
-    /// Whether nothing but short questions goes on.
+    /// See [`Runtime::is_lightly_loaded`].
     fn is_calm(&self) -> bool {
         false
     }
     /// See [`Runtime::stay_awake`].
     fn stay_awake(&self) {}
     fn sleep(&self, time: Duration) -> LocalFuture<()>;
-    /// See [`Runtime::beat`].
+    /// See [`Runtime::housekeeping_tick`].
     fn beat(&self) -> LocalFuture<()> {
         self.sleep(BEAT)
     }
     fn wall_ns(&self) -> i64;
     fn monotonic_ns(&self) -> u64;
     fn random(&self) -> u64;
-    /// Runs what would block a core elsewhere.
+    /// Runs blocking work outside the cores.
     fn offload(&self, work: Box<dyn FnOnce() + Send>);
 }
 
-/// One core's handle to the door.
+/// A handle to one core's executor.
 #[derive(Clone)]
 pub struct Runtime(Rc<dyn Door>);
 
@@ -110,29 +113,33 @@ impl Runtime {
         Self(door)
     }
 
-    /// Starts a task on this core. It runs to its end, or to the end of the core.
+    /// Spawns a task on this core. It runs until it completes or the core stops.
     pub fn spawn(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
         self.0.spawn(priority, Box::pin(task));
     }
 
-    /// Starts what moves bytes between nodes. That alone is no work that keeps the core awake: it may be a heartbeat, what comes next takes
-    /// its time, and where nodes share a processor the other one needs it.
+    /// Spawns a task that transfers bytes between nodes.
+    ///
+    /// Such a task does not keep the core awake. The traffic may be only a heartbeat, the next message takes
+    /// time to arrive, and another node on the same machine may need the CPU.
     pub fn spawn_between_nodes(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
         self.0.spawn_between_nodes(priority, Box::pin(task));
     }
 
-    /// The running task has answered another node: a core without other questions rests at once, and leaves a processor that nodes share to
-    /// whoever asked.
+    /// Signals that the running task has finished responding to another node. If the core has no other
+    /// queries, it sleeps immediately, which frees the CPU for a requesting node on the same machine.
     pub fn rest(&self) {
         self.0.rest();
     }
 
-    /// Whether the running task is part of a query that has worked for long: then its parts on other cores are, too.
+    /// Returns whether the running task belongs to a long query. If so, the query's tasks on other cores
+    /// should be spawned as long too.
     pub fn is_long_query(&self) -> bool {
         self.0.is_long_query()
     }
 
-    /// The running query has had much done for it, if not by this task: from now on it counts as one that has worked for long.
+    /// Demotes the running query to a long query. Use this when other tasks have done a lot of work on its
+    /// behalf.
     pub async fn count_as_long(&self) {
         if !self.is_long_query() {
             self.0.count_as_long();
@@ -140,7 +147,8 @@ impl Runtime {
         }
     }
 
-    /// Starts a query's part: behind all short ones from the beginning, if it is a long query's.
+    /// Spawns a task for a query. If `is_long` is true, the task starts with lower priority than short
+    /// queries.
     pub fn spawn_query(&self, is_long: bool, task: impl Future<Output = ()> + 'static) {
         match is_long {
             true => self.0.spawn_long_query(Box::pin(task)),
@@ -148,9 +156,11 @@ impl Runtime {
         }
     }
 
-    /// Works for a query within the running task, a connection that waits for its answer, until it is done, has worked for
-    /// long, or `is_enough`; what is left of it then goes on as a task of its own. Where other work goes on it is one from
-    /// the beginning.
+    /// Runs a query inline in the current task, which is the connection that awaits its result.
+    ///
+    /// Returns when the query completes, becomes a long query, or `should_detach` returns true. An unfinished
+    /// query continues as its own task. If the core has other work, the query is spawned as its own task from
+    /// the start.
     pub async fn begin_query(
         &self,
         task: impl Future<Output = ()> + 'static,
@@ -159,19 +169,22 @@ impl Runtime {
         self.0.begin_query(Box::pin(task), Box::new(is_enough)).await;
     }
 
-    /// Whether nothing but short questions goes on: only then is it worth while to have no task more than needed, and to stay
-    /// awake. Beside writes and long queries each part of a query waits for its turn.
+    /// Returns whether the core is running only short queries. Running queries inline and spinning only pay
+    /// off in that case. With writes or long queries, each part of a query has to wait for a time slice
+    /// anyway.
     pub fn is_calm(&self) -> bool {
         self.0.is_calm()
     }
 
-    /// Keeps this core awake for a moment: there will be something to do.
+    /// Keeps this core awake briefly because work is about to arrive.
     pub fn stay_awake(&self) {
         self.0.stay_awake();
     }
 
-    /// What another core is about to send; `None`: it is gone. A core that has nothing else to do looks for it for a while:
-    /// to sleep and to be woken takes as long as a short query.
+    /// Receives a message that another core is about to send, or returns `None` if the sender is gone.
+    ///
+    /// A lightly loaded core spins for a while first, because sleeping and waking up takes as long as a short
+    /// query.
     pub async fn received_soon<T>(&self, receiver: &flume::Receiver<T>) -> Option<T> {
         if self.is_calm() {
             let ends_ns = self.monotonic_ns() + AWAKE_MAX.as_nanos() as u64;
@@ -182,7 +195,7 @@ impl Runtime {
         receiver.recv_async().await.ok()
     }
 
-    /// Starts a task that goes to another queue when `place` says so.
+    /// Spawns a task that moves to another queue whenever `priority_cell` changes.
     pub fn spawn_moving(&self, place: Rc<Cell<Priority>>, task: impl Future<Output = ()> + 'static) {
         self.move_to(place, Box::pin(task));
     }
@@ -208,8 +221,8 @@ impl Runtime {
         );
     }
 
-    /// Runs a future in another queue and gives its result. Dropping the returned future ends the task at its next
-    /// turn.
+    /// Runs a future in the queue for `priority` and returns its result. Dropping the returned future cancels
+    /// the task the next time that it is polled.
     pub fn run<T, F>(&self, priority: Priority, task: F) -> impl Future<Output = Option<T>> + use<T, F>
     where
         T: 'static,
@@ -218,7 +231,7 @@ impl Runtime {
         let (sender, receiver) = flume::bounded(1);
         self.spawn(priority, async move {
             let mut task = std::pin::pin!(task);
-            // The asker gone, the work is ended when it is next woken.
+            // If the caller is gone, cancel the work at its next wakeup.
             let done = poll_fn(|cx| match sender.is_disconnected() {
                 true => Poll::Ready(None),
                 false => task.as_mut().poll(cx).map(Some),
@@ -234,13 +247,15 @@ impl Runtime {
         self.0.sleep(time).await;
     }
 
-    /// The core's next beat: about once a second, less often on a core that has nothing to do, and then at once when it has.
-    /// What looks after something now and then waits for it, since it costs no wake-up of its own.
+    /// Waits for the core's next housekeeping tick. Ticks occur about once a second. An idle core ticks less
+    /// often, and ticks immediately when it gets work.
+    ///
+    /// Periodic tasks should use this instead of their own timers, because it causes no extra wakeups.
     pub async fn beat(&self) {
         self.0.beat().await;
     }
 
-    /// The future's value, or `None` once `time` has passed.
+    /// Returns the future's output, or `None` if `time` elapses first.
     pub async fn timeout<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
         futures_lite::future::or(async { Some(future.await) }, async {
             self.sleep(time).await;
@@ -249,12 +264,12 @@ impl Runtime {
         .await
     }
 
-    /// Nanoseconds since 1970, UTC; may jump.
+    /// Returns nanoseconds since the Unix epoch. This clock may jump.
     pub fn wall_ns(&self) -> i64 {
         self.0.wall_ns()
     }
 
-    /// Nanoseconds since some moment, the same one for all cores; never goes back.
+    /// Returns monotonic nanoseconds since an arbitrary origin that all cores share.
     pub fn monotonic_ns(&self) -> u64 {
         self.0.monotonic_ns()
     }
@@ -263,8 +278,8 @@ impl Runtime {
         self.monotonic_ns() / 1_000_000
     }
 
-    /// Runs slow work (password hashes, name resolution) on the helper thread of the process; `None` when that is
-    /// gone.
+    /// Runs blocking work, such as password hashing or name resolution, on the process's helper thread.
+    /// Returns `None` if that thread is gone or its queue is full.
     pub async fn offload<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (sender, receiver) = flume::bounded(1);
         self.0.offload(Box::new(move || {
@@ -273,7 +288,7 @@ impl Runtime {
         receiver.recv_async().await.ok()
     }
 
-    /// Not for secrets that outlive a request.
+    /// Returns a pseudorandom number. Do not use it for secrets that outlive a request.
     pub fn random(&self) -> u64 {
         self.0.random()
     }
@@ -286,7 +301,8 @@ fn mix(state: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// One number per core that every core may read, seen at the latest with the next message from its core.
+/// One value per core, readable by all cores. An update is visible at the latest when the next message from
+/// the updating core arrives.
 #[derive(Clone)]
 pub struct Gauges(Arc<[AtomicU64]>);
 
@@ -295,7 +311,7 @@ impl Gauges {
         Self((0..cores).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// How many cores there are.
+    /// Returns the number of cores.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -331,7 +347,7 @@ mod tests {
     use std::cell::RefCell;
     use std::task::{Context, Waker};
 
-    /// Keeps what is started, with its queue.
+    /// A backend that records each spawned task with its priority.
     #[derive(Default)]
     struct Queues(RefCell<Vec<(Priority, LocalFuture<()>)>>);
 

@@ -1,8 +1,11 @@
-//! The time by which data may be too old: a clock that is set years ahead for a minute must cost nobody their data.
+//! The retention clock, which decides when data expires. It prevents data loss if the system clock briefly
+//! jumps far ahead.
 //!
-//! The time is checked once a minute, and saved on disk twice an hour. What was saved last, and how long the process has run since, tell the least that the
-//! time can be now. A clock more than an hour ahead of that is told in the log, and believed when it has stayed so for a day of
-//! running; until then the settled time goes on from the one saved. After a long rest data so stays a day longer than it must.
+//! The system clock is checked once a minute, and the time is saved to disk twice an hour. The last saved
+//! time plus the process's uptime since then is a lower bound for the current time. If the system clock is
+//! more than an hour ahead of that bound, a warning is logged, and the retention clock keeps advancing from
+//! the saved time. The system clock is trusted again once it has stayed ahead for a day of uptime. After long
+//! downtime, data is therefore retained for one extra day.
 
 use std::fs;
 use std::io::Write as _;
@@ -11,23 +14,26 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const HOUR_NS: i64 = 3_600 * 1_000_000_000;
-/// How far ahead a clock may be to be believed at once, and for how long it must stay ahead to be believed all the same.
+/// The largest forward jump that is trusted immediately, and how long a larger jump must persist to be
+/// trusted.
 const AHEAD_MAX_NS: i64 = HOUR_NS;
 const DOUBTED_MAX_NS: i64 = 24 * HOUR_NS;
 const INTERVAL: Duration = Duration::from_secs(60);
-/// A save writes more to the disk than a request of a slow sender does. After a restart the saved time is behind by up to this
-/// much, which must leave room for the downtime within [`AHEAD_MAX_NS`].
+/// Saves are infrequent because each one writes more to disk than a request from a slow client does. After a
+/// restart the saved time lags by up to this interval, so it must leave a margin for downtime within
+/// [`AHEAD_MAX_NS`].
 const SAVE_INTERVAL_NS: i64 = AHEAD_MAX_NS / 2;
 
-/// How far the clock of this process is ahead of the settled time. Written by the thread of [`watch`] alone.
+/// How far the system clock is ahead of the retention clock. Only [`start`] and its thread write this.
 static AHEAD_NS: AtomicI64 = AtomicI64::new(0);
 
-/// The settled time for a moment on the clock, both in nanoseconds since 1970.
+/// Converts a system clock time to retention clock time, both in nanoseconds since the Unix epoch.
 pub fn settled(wall_ns: i64) -> i64 {
     wall_ns.saturating_sub(AHEAD_NS.load(Ordering::Relaxed))
 }
 
-/// Looks at the clock now, and from now on once a minute; `folder` keeps what is known.
+/// Checks the system clock now, and starts a thread that checks it once a minute. The state is saved in
+/// `dir`.
 pub fn watch(folder: &Path) -> Result<(), String> {
     let (path, begun) = (folder.join("clock"), Instant::now());
     let mut known = read(&path);
@@ -38,14 +44,17 @@ pub fn watch(folder: &Path) -> Result<(), String> {
         if seen.is_new {
             tracing::warn!(
                 ahead_seconds = seen.ahead_ns / 1_000_000_000,
-                "the clock is ahead of the time that is known; data is kept by the latter for a day of running"
+                "the clock is ahead of the last known time; retention will ignore the jump until it \
+                 has lasted for a day of uptime"
             );
         }
         AHEAD_NS.store(seen.ahead_ns, Ordering::Relaxed);
         if saved.is_none_or(|saved| known.is_worth_saving(&saved)) {
             match save(&path, &known) {
                 Ok(()) => saved = Some(known),
-                Err(error) => tracing::warn!(%error, path = %path.display(), "the time is not saved"),
+                Err(error) => {
+                    tracing::warn!(%error, path = %path.display(), "failed to save the retention clock")
+                }
             }
         }
     };
@@ -57,35 +66,35 @@ pub fn watch(folder: &Path) -> Result<(), String> {
         }
     };
     let thread = std::thread::Builder::new().name("clock".to_owned()).spawn(ticking);
-    thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+    thread.map(drop).map_err(|error| format!("failed to start the retention clock thread: {error}"))
 }
 
-/// What is known of the time.
+/// The state of the retention clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Known {
-    /// The settled time when somebody looked last; `None` before the first look ever.
+    /// The retention clock's time at the last check. `None` before the first check ever.
     time_ns: Option<i64>,
-    /// For how long the clock has been too far ahead.
+    /// How long the system clock has been too far ahead.
     doubted_ns: i64,
-    /// How long the process had run then.
+    /// The process's uptime at the last check.
     run_ns: i64,
 }
 
 struct Seen {
-    /// How far the clock is ahead of the settled time.
+    /// How far the system clock is ahead of the retention clock.
     ahead_ns: i64,
-    /// It was not the last time.
+    /// True if the system clock was not ahead at the previous check.
     is_new: bool,
 }
 
 impl Known {
-    /// Returns whether the saved state is too old, or differs in whether the clock is doubted.
+    /// Returns whether the saved state is too old, or differs in whether the system clock is trusted.
     fn is_worth_saving(&self, saved: &Self) -> bool {
         let moved_ns = self.time_ns.unwrap_or(0).abs_diff(saved.time_ns.unwrap_or(0));
         moved_ns >= SAVE_INTERVAL_NS as u64 || (self.doubted_ns > 0) != (saved.doubted_ns > 0)
     }
 
-    /// `run_ns`: for how long the process has run.
+    /// Advances the retention clock, given the system time and the process's uptime.
     fn look(&mut self, wall_ns: i64, run_ns: i64) -> Seen {
         let passed_ns = run_ns - self.run_ns;
         self.run_ns = run_ns;
@@ -102,7 +111,7 @@ impl Known {
     }
 }
 
-/// Nothing is known where there is no file, or none that can be read.
+/// Loads the saved state. Returns the default state if the file is missing or unreadable.
 fn read(path: &PathBuf) -> Known {
     let text = fs::read_to_string(path).unwrap_or_default();
     let mut numbers = text.split_whitespace().map(|word| word.parse::<i64>().ok());
@@ -130,10 +139,10 @@ mod tests {
     #[test]
     fn a_clock_that_is_ahead_for_a_minute_changes_nothing() {
         let (mut known, start) = (Known::default(), 50 * YEAR);
-        assert_eq!(known.look(start, 0).ahead_ns, 0, "there is nothing to tell it by");
+        assert_eq!(known.look(start, 0).ahead_ns, 0, "the first reading is trusted");
         let seen = known.look(start + 10 * YEAR, MINUTE);
         assert_eq!((seen.ahead_ns, seen.is_new), (10 * YEAR - MINUTE, true));
-        assert!(!known.look(start + 10 * YEAR + MINUTE, 2 * MINUTE).is_new, "told once");
+        assert!(!known.look(start + 10 * YEAR + MINUTE, 2 * MINUTE).is_new, "the jump is reported only once");
         assert_eq!(known.look(start + 3 * MINUTE, 3 * MINUTE).ahead_ns, 0);
         assert_eq!(known, Known { time_ns: Some(start + 3 * MINUTE), doubted_ns: 0, run_ns: 3 * MINUTE });
     }
@@ -169,13 +178,13 @@ mod tests {
 
     #[test]
     fn what_is_saved_is_read_again_and_what_is_not_is_not_missed() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("temporary directory");
         let path = folder.path().join("clock");
         assert_eq!(read(&path), Known::default());
         let known = Known { time_ns: Some(7), doubted_ns: 5, run_ns: 0 };
         save(&path, &known).expect("saved");
         assert_eq!(read(&path), known);
-        fs::write(&path, "7").expect("cut short");
+        fs::write(&path, "7").expect("truncated");
         assert_eq!(read(&path), Known::default());
     }
 }

@@ -1,8 +1,8 @@
-//! The simulated side of the runtime door: one thread, virtual time, and an order of tasks the seed chooses.
+//! The simulated runtime: a single thread, virtual time, and a task order determined by a seed.
 //!
-//! Time stands still while a task can run, then jumps to the next timer. All simulated cores share one [`Simulation`],
-//! so that messages between them are interleaved by the same seed. Those of one [`Machine`] can end all at once, as a process
-//! does that is killed.
+//! Time does not advance while any task is runnable. It then jumps to the next timer. All simulated cores
+//! share one [`Simulation`], so the same seed also orders the messages between them. The cores of one
+//! [`Machine`] can be stopped together, like a killed process.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::{Door, LocalFuture, Priority, Runtime, mix};
 
-/// Turns of tasks without the clock moving on, after which nothing will ever move it: they wait by asking again.
+/// If this many polls happen without time advancing, the tasks are assumed to be busy-waiting forever.
 const TURNS_MAX: u64 = 2_000_000;
 
 /// Where the virtual wall clock starts: 2024-01-01.
@@ -25,28 +25,28 @@ const START_WALL_NS: i64 = 1_704_067_200_000_000_000;
 #[derive(Clone)]
 pub struct Simulation(Rc<Inner>);
 
-/// Cores that end together; cheap to clone.
+/// A group of simulated cores that are paused and killed together. Cheap to clone.
 #[derive(Clone)]
 pub struct Machine {
     simulation: Simulation,
     number: u64,
-    /// What its wall clock is ahead of the others'.
+    /// Offset of this machine's wall clock from the simulation's.
     ahead_ns: Rc<Cell<i64>>,
-    /// While it stands still: who would have run.
+    /// While the machine is frozen, holds the wakers of the tasks that tried to run.
     frozen: Rc<RefCell<Option<Vec<Waker>>>>,
 }
 
-/// Of the tasks that belong to no machine.
+/// The machine ID of tasks that belong to no machine.
 const NO_MACHINE: u64 = 0;
 
 struct Inner {
     random: Cell<u64>,
     now_ns: Cell<u64>,
     next: Cell<u64>,
-    /// With their machines.
+    /// Maps each task ID to its machine ID and future.
     tasks: RefCell<BTreeMap<u64, (u64, LocalFuture<()>)>>,
     machines_gone: RefCell<BTreeSet<u64>>,
-    /// Tasks that can run. Behind a mutex only because a waker must be able to travel.
+    /// Runnable tasks. The mutex is needed only because wakers must be `Send` and `Sync`.
     ready: Arc<Mutex<Vec<u64>>>,
     timers: RefCell<BTreeMap<(u64, u64), Waker>>,
 }
@@ -78,7 +78,7 @@ impl Simulation {
         }))
     }
 
-    /// The handle of one simulated core.
+    /// Returns a handle for one simulated core.
     pub fn runtime(&self) -> Runtime {
         Runtime::new(Rc::new(self.clone()))
     }
@@ -92,7 +92,7 @@ impl Simulation {
         self.0.now_ns.get()
     }
 
-    /// Runs tasks until `main` has its value. Panics when nothing can ever run again.
+    /// Runs tasks until `main` completes. Panics on deadlock or livelock.
     pub fn block_on<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let slot = Rc::clone(&result);
@@ -107,14 +107,14 @@ impl Simulation {
             if let Some(value) = result.borrow_mut().take() {
                 return value;
             }
-            assert!(self.step(), "BUG: every simulated task waits for another");
+            assert!(self.step(), "BUG: deadlock: no simulated task is runnable and no timer is set");
             turns = if self.now_ns() == now_ns { turns + 1 } else { 0 };
             now_ns = self.now_ns();
-            assert!(turns < TURNS_MAX, "BUG: simulated tasks keep the clock from moving on");
+            assert!(turns < TURNS_MAX, "BUG: livelock: busy tasks prevent simulated time from advancing");
         }
     }
 
-    /// Runs one task, or moves the clock. `false`: there is nothing to do.
+    /// Polls one task or advances time. Returns false if neither is possible.
     fn step(&self) -> bool {
         let inner = &self.0;
         let chosen = {
@@ -194,12 +194,12 @@ impl Door for Simulation {
 }
 
 impl Machine {
-    /// The handle of one of its cores.
+    /// Returns a handle for one of the machine's cores.
     pub fn runtime(&self) -> Runtime {
         Runtime::new(Rc::new(self.clone()))
     }
 
-    /// Ends all its tasks where they stand, and those they would begin.
+    /// Drops all of the machine's tasks, including any that are spawned later.
     pub fn kill(&self) {
         let inner = &self.simulation.0;
         inner.machines_gone.borrow_mut().insert(self.number);
@@ -213,7 +213,7 @@ impl Machine {
         self.ahead_ns.set(ahead_ns);
     }
 
-    /// None of its tasks runs until [`thaw`](Self::thaw), as after SIGSTOP.
+    /// Pauses all of the machine's tasks until [`thaw`](Self::thaw), like SIGSTOP.
     pub fn freeze(&self) {
         self.frozen.borrow_mut().get_or_insert_default();
     }
@@ -222,7 +222,7 @@ impl Machine {
         self.frozen.take().into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// Work that stands still with the machine.
+    /// Wraps `work` so that it is paused while the machine is frozen.
     pub fn hosting<F: Future + Unpin>(&self, mut work: F) -> impl Future<Output = F::Output> + use<F> {
         let frozen = Rc::clone(&self.frozen);
         poll_fn(move |cx| {
@@ -265,7 +265,7 @@ impl Door for Machine {
 mod tests {
     use super::*;
 
-    /// Several sleepers that report; the report of one seed.
+    /// Runs several sleeping tasks and returns the order and times at which they woke.
     fn trace(seed: u64) -> Vec<(u64, u64)> {
         let simulation = Simulation::new(seed);
         let runtime = simulation.runtime();
@@ -321,7 +321,7 @@ mod tests {
             }
             runtime.sleep(Duration::from_millis(1)).await;
             machine.kill();
-            assert_eq!(count.get(), 1, "what a task holds is let go, and starts nothing");
+            assert_eq!(count.get(), 1, "the task is dropped and cannot spawn another");
             runtime.sleep(Duration::from_secs(2)).await;
             assert_eq!(count.get(), 102);
         });

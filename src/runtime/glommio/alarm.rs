@@ -1,5 +1,5 @@
-//! Timers that wake no task. They end a sleep the executor should not have begun, also when the task that would have
-//! ended it is among those the executor left undone.
+//! Timers that wake the executor without waking a task. They recover from a missed wakeup even if the task
+//! that should have recovered from it was missed too.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -9,24 +9,25 @@ use std::time::Duration;
 
 use glommio::timer::Timer;
 
-/// How much later each timer rings than the one before: a pause of the whole machine may use up several at once.
+/// Ratio between the delays of consecutive timers. They are spread out because one pause of the machine can
+/// use up several timers.
 const NEXT: u32 = 10;
 
-/// Timers that stay set until they are set again.
+/// A set of timers that stay armed until they fire or are reset.
 pub struct Alarm(RefCell<Vec<Timer>>);
 
 impl Alarm {
-    /// None of its timers is set yet.
+    /// Creates an alarm with `timers` unarmed timers.
     pub fn new(timers: usize) -> Self {
         Self(RefCell::new((0..timers).map(|_| Timer::new(Duration::ZERO)).collect()))
     }
 
-    /// The first timer rings in so long, the others ever later.
+    /// Arms the first timer to fire after `first`, and the others at exponentially longer delays.
     pub fn set(&self, first: Duration) {
         let mut after = first;
         for timer in self.0.borrow_mut().iter_mut() {
             timer.reset(after);
-            // Ready only when the time is over already; then the executor does not sleep either.
+            // Polling registers the timer. If it has already expired, the executor does not sleep anyway.
             let _ = Pin::new(timer).poll(&mut Context::from_waker(Waker::noop()));
             after = after.saturating_mul(NEXT);
         }
@@ -39,7 +40,7 @@ mod tests {
 
     use super::*;
 
-    /// How often the executor looked for tasks to run while its only one slept.
+    /// Returns the number of scheduler runs while the executor's only task sleeps.
     async fn looks_while_asleep() -> u64 {
         let looks = || glommio::executor().executor_stats().scheduler_runs();
         let before = looks();
@@ -50,7 +51,7 @@ mod tests {
     #[test]
     fn an_executor_looks_for_tasks_when_an_alarm_rings_though_it_wakes_none() {
         LocalExecutor::default().run(async {
-            // Whatever else wakes the thread now and then is counted, too: the least says most.
+            // Take the minimum of several runs, because unrelated wakeups are counted too.
             let (mut woken, mut undisturbed) = (u64::MAX, u64::MAX);
             for _ in 0..3 {
                 undisturbed = undisturbed.min(looks_while_asleep().await);
@@ -58,7 +59,7 @@ mod tests {
                 alarm.set(Duration::from_millis(2));
                 woken = woken.min(looks_while_asleep().await);
             }
-            assert!(woken > undisturbed, "{woken} looks, and {undisturbed} without an alarm");
+            assert!(woken > undisturbed, "{woken} scheduler runs with an alarm, {undisturbed} without");
         });
     }
 }

@@ -1,5 +1,5 @@
-//! A core that has just answered a question stays awake for a while: who asks one question after another asks the next one
-//! soon, and a processor that went to sleep takes long to wake up and has forgotten what it worked with.
+//! Keeps a core spinning briefly after it responds to a query. A client that sends queries sequentially will
+//! send the next one soon, and a CPU that has gone to sleep is slow to wake and has cold caches.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,18 +10,19 @@ use glommio::TaskQueueHandle;
 use super::ticker::Ticker;
 use super::{SPIN_BEFORE_PARK, spawn_into};
 
-/// From an answer to the next question of a client on the same machine: it is woken, reads, and asks.
+/// Time for a client on the same machine to wake up, read a response, and send its next query.
 const AWAKE: Duration = Duration::from_micros(100);
 
-/// A timer that rings this often keeps an executor looking for work: it sleeps when it has found none for longer.
+/// A timer with this period keeps the executor spinning, because it only sleeps after [`SPIN_BEFORE_PARK`]
+/// without work.
 const TICK: Duration = SPIN_BEFORE_PARK.checked_div(4).expect("four is not zero").saturating_mul(3);
 
-/// One per core.
+/// Keeps one core from sleeping.
 pub struct Awake {
     queue: TaskQueueHandle,
     until: Cell<Instant>,
     is_ticking: Cell<bool>,
-    /// That of all other work.
+    /// The ticker for non-query work.
     others: Rc<Ticker>,
 }
 
@@ -30,8 +31,8 @@ impl Awake {
         Rc::new(Self { queue, until: Cell::new(Instant::now()), is_ticking: Cell::new(false), others })
     }
 
-    /// Keeps the core awake from now on. Beside other work it has no need: whoever brings that has it awake, and may need the
-    /// processor itself.
+    /// Keeps the core awake for the next [`SPIN_TIME`]. Does nothing while there is other work, which keeps
+    /// the core awake anyway and whose sender may need the CPU.
     pub fn stay(self: &Rc<Self>) {
         if self.others.is_quick.get() {
             return;
@@ -57,7 +58,7 @@ mod tests {
     use super::super::beats::Beats;
     use super::*;
 
-    /// Waits until the core may sleep again.
+    /// Waits until the core stops spinning.
     async fn rests(awake: &Awake) {
         while awake.is_ticking.get() {
             glommio::timer::sleep(AWAKE).await;
@@ -78,9 +79,9 @@ mod tests {
             assert!(awake.is_ticking.get());
             others.note();
             awake.until.set(Instant::now() + Duration::from_secs(3_600));
-            // It has time left, but there is other work.
+            // Other work stops the spinning before the deadline.
             rests(&awake).await;
-            // On a busy machine a timer may have forgotten it by now.
+            // On a busy machine, the ticker may already have gone idle again.
             others.note();
             awake.stay();
             assert!(!awake.is_ticking.get());

@@ -1,5 +1,5 @@
-//! The beats of a core: its heartbeat, and whoever looks after something now and then, wake it together, and seldom when it has
-//! nothing to do.
+//! A core's heartbeat and housekeeping tick. Periodic tasks share the same ticks, so that they wake the core
+//! together. Ticks are less frequent while the core is idle.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -10,21 +10,22 @@ use std::time::{Duration, Instant};
 use super::alarm::Alarm;
 use crate::runtime::BEAT;
 
-/// Bounds the sleep an executor should not have begun: so often after the last work of a core, and so many times, then less
-/// often. A wake-up costs an idle core 100 to 250 µs, and up to 3 ms where a hypervisor forgets the pages of a guest
-/// within seconds.
+/// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
+/// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
+/// to 3 ms if a hypervisor evicts the guest's pages within seconds.
 pub const AFTER_WORK: Duration = Duration::from_millis(100);
 const AFTER_WORK_MAX: u32 = 10;
-/// Until this many beats without work they come every [`BEAT`], and from then on so often.
+/// After this many heartbeats without work, the interval grows from [`HOUSEKEEPING_INTERVAL`] to
+/// `IDLE_INTERVAL`.
 const AWAKE_MAX: u32 = 20;
 const ASLEEP: Duration = Duration::from_secs(2);
 
-/// One per core.
+/// The heartbeat state of one core.
 pub struct Beats {
     started: Instant,
     /// Heartbeats since the last work.
     idle: Cell<u32>,
-    /// Those who wait on a core that has nothing to do: they are woken with its first work.
+    /// Tasks waiting for a tick. They are woken early when an idle core gets work.
     waiting: RefCell<Vec<Waker>>,
     wakes: Cell<u64>,
 }
@@ -35,12 +36,12 @@ impl Beats {
         Rc::new(Self { started: Instant::now(), idle, waiting, wakes })
     }
 
-    /// There is work, after a pause.
+    /// Records that the core has work again after a pause.
     pub fn work(&self) {
         self.set_idle(0);
     }
 
-    /// It talks to other nodes, which count on a word every [`BEAT`].
+    /// Records traffic with other nodes, which expect a message every [`HOUSEKEEPING_INTERVAL`].
     pub fn talk(&self) {
         self.set_idle(self.idle.get().min(AFTER_WORK_MAX));
     }
@@ -55,7 +56,7 @@ impl Beats {
         }
     }
 
-    /// The core's heart, which beats as long as the core lives. The alarm rings when a beat is missed.
+    /// Runs the heartbeat for the lifetime of the core. `alarm` fires if a heartbeat is missed.
     pub async fn beat(self: Rc<Self>, alarm: Alarm, is_working: impl Fn() -> bool) {
         loop {
             let every = if self.idle.get() < AFTER_WORK_MAX { AFTER_WORK } else { self.every() };
@@ -65,7 +66,7 @@ impl Beats {
         }
     }
 
-    /// The next beat for everyone else.
+    /// Waits for the next housekeeping tick.
     pub async fn next(self: Rc<Self>) {
         self.moment(self.every()).await;
     }
@@ -74,7 +75,7 @@ impl Beats {
         if self.idle.get() < AWAKE_MAX { BEAT } else { ASLEEP }
     }
 
-    /// The next whole multiple of `every` in the core's life, or the first work of one that had none.
+    /// Waits until the core's uptime is a multiple of `interval`, or until an idle core gets work.
     async fn moment(&self, every: Duration) {
         let pause = until_multiple(self.started.elapsed(), every);
         futures_lite::future::or(self.first_work(), glommio::timer::sleep(pause)).await;
@@ -127,8 +128,8 @@ mod tests {
             for wait in waits {
                 wait.await;
             }
-            // By themselves they would wait for almost all of it.
-            assert!(begun.elapsed() < ASLEEP * 3 / 4, "they were woken");
+            // Without the wakeup, they would wait for almost the whole interval.
+            assert!(begun.elapsed() < ASLEEP * 3 / 4, "the waiters were not woken");
             assert!(beats.waiting.borrow().is_empty());
             assert_eq!((beats.every(), beats.idle.get()), (BEAT, 0));
         });

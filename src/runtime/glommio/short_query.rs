@@ -1,4 +1,5 @@
-//! A query while it is short: it has longer turns than what it waits beside, until it has worked for long.
+//! Gives a query longer time slices than competing work until it has run long enough to count as a long
+//! query.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -14,21 +15,23 @@ use super::spawn_into;
 use super::ticker::{Ticked, Ticker, ticked};
 use crate::runtime::LocalFuture;
 
-/// A query that has worked this long on a core stands behind those that have not. What is left of it then takes seven
-/// times as long beside ingest: a question people wait for has to be over, also on a slow machine.
+/// A query that has run for this long on a core is demoted behind shorter ones. Under ingest load the rest of
+/// it then takes seven times as long, so interactive queries must finish within this time even on a slow
+/// machine.
 pub const SHORT_QUERY: Duration = Duration::from_millis(8);
 
-/// A short query that gave way, and could go on, does so until it has worked this long in a row.
+/// A short query that yields while still runnable is polled again until it has run for this long in a row.
 const ANSWER_TURN: Duration = Duration::from_micros(750);
 
-/// A query among the answers; when it has worked for [`SHORT_QUERY`], or says that it is long, it goes to the queue of queries.
+/// A query in the interactive queue. It moves to the queue for long queries once it has run for
+/// [`SHORT_QUERY_MAX`] or marks itself as long.
 pub struct ShortQuery {
     task: Option<LocalFuture<()>>,
     worked: Duration,
     watch: Option<(Arc<WakeWatch>, Waker)>,
     ticker: Ticked,
     long: TaskQueueHandle,
-    /// Set by the task.
+    /// Set by the query to request its own demotion.
     is_long_said: Rc<Cell<bool>>,
 }
 
@@ -43,7 +46,7 @@ impl ShortQuery {
         Self { task: Some(task), worked: Duration::ZERO, watch: None, ticker, long, is_long_said }
     }
 
-    /// Ready when it is done here.
+    /// Polls the query. Returns `Ready` when it has finished or moved to the queue for long queries.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let (woken, waker) = self.watch.get_or_insert_with(|| WakeWatch::over(cx.waker()));
         let mut begun = Instant::now();
@@ -63,14 +66,15 @@ impl ShortQuery {
                 }
                 return Poll::Ready(());
             }
-            // It gave way to others, but its turn is longer.
+            // If the query only yielded and has time left in its slice, poll it again.
             if polled.is_ready() || now > ends || !woken.is_woken.load(Ordering::Relaxed) {
                 return polled;
             }
         }
     }
 
-    /// As a task of its own. Whatever woke it before wakes another task, so that it begins by being asked.
+    /// Converts the query into a standalone task. Discards the cached waker, which belongs to the task that
+    /// polled the query until now.
     pub fn guarded(mut self, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
         self.watch = None;
         poll_fn(move |cx| {
@@ -81,7 +85,7 @@ impl ShortQuery {
     }
 }
 
-/// Passes wake-ups on, and tells of them.
+/// A waker that records each wakeup and forwards it to the task.
 struct WakeWatch {
     task: Waker,
     is_woken: AtomicBool,

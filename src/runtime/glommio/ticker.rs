@@ -1,4 +1,5 @@
-//! Timers beside a core's work, which end the sleeps an executor should not have begun, and what it offers to other threads.
+//! Timers that run while a core has work, to recover from missed wakeups. Also yields the CPU to other
+//! threads.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -14,51 +15,51 @@ use super::beats::Beats;
 use super::spawn_into;
 use crate::runtime::LocalFuture;
 
-/// While queries work a timer rings this often, and for so long afterwards (they wait for other cores): beside other work
-/// at the same pace, on a core that is idle otherwise ever less often.
+/// The timer interval while queries run, and how long the timer continues afterward, because queries may be
+/// waiting for other cores. The interval stays constant while there is other work, and grows otherwise.
 const QUERY_TICK: Duration = Duration::from_micros(250);
 const QUERY_TICK_IDLE_MAX: Duration = Duration::from_millis(10);
 
-/// After a turn that was used up a timer rings once.
+/// Delay of the one-shot timer that follows a fully used time slice.
 const GUARD: Duration = Duration::from_micros(200);
 
-/// What an offer of the processor took, so many times as long there is no other: beside queries offers cost a quarter of
-/// the time at most, beside other work a tenth.
+/// After yielding the CPU, a core does not yield again for this multiple of the time that the yield took.
+/// This limits the cost to about a quarter of the time for queries and a tenth for other work.
 const QUERY_OFFER_PAUSE: u32 = 3;
 const OFFER_PAUSE: u32 = 10;
 
-/// The timer beside all other work. Every sleep has all cores pass a memory barrier: at 1 ms it cost small writes 8 %.
+/// The timer interval for non-query work. Every sleep forces a memory barrier on all cores, so an interval of
+/// 1 ms slowed small writes by 8%.
 const TICK: Duration = Duration::from_millis(10);
 const TICK_IDLE_MAX: Duration = Duration::from_millis(20);
 
-/// A timer that rings until no work was noted for some time.
+/// A periodic timer that stops after some time without work.
 pub struct Ticker {
     queue: TaskQueueHandle,
     every: Duration,
-    /// How long it rings without work.
+    /// How long the timer keeps running without work.
     idle_max: Duration,
     idle: Cell<Duration>,
-    /// Tasks that have it ring.
+    /// Number of tasks that use this ticker.
     tasks: Cell<usize>,
-    /// Whether it rings at its pace.
+    /// True while the timer runs at its base interval.
     pub is_quick: Cell<bool>,
-    /// While this one rings at its pace, so does it.
+    /// Another ticker. While it is active, this one does not slow down.
     beside: Option<Rc<Self>>,
-    /// How often it was started; what was started before the last time ends.
+    /// Number of times that the timer task was started. A task exits once a newer one has started.
     starts: Cell<u64>,
     beats: Rc<Beats>,
-    /// Whether another ring is due: the turn is over, and not all of it may have been done.
+    /// True while the one-shot timer that follows a fully used time slice is pending.
     is_guarded: Cell<bool>,
     courtesy: Courtesy,
-    /// Also when no write of this core is under way.
+    /// Whether to yield the CPU even if this core has no disk write in flight.
     always_offers: bool,
 }
 
-/// Offers this core's processor to other threads, within bounds.
+/// Yields this core's CPU to other threads, at a limited rate.
 ///
-/// A thread of the kernel has little to do and gives it back at once. Another program that wants all it can get would
-/// keep it for a whole slice of the kernel's scheduler each time: after an offer that took long there is none for
-/// `pause` times as long.
+/// A kernel thread has little to do and returns the CPU quickly. A CPU-bound process would keep it for a
+/// whole OS time slice each time, so each yield is followed by a pause of `backoff` times its duration.
 struct Courtesy {
     pause: u32,
     next: Cell<Option<Instant>>,
@@ -76,14 +77,14 @@ impl Courtesy {
 }
 
 impl Ticker {
-    /// Of queries, beside that of all other work.
+    /// Creates the ticker for queries, linked to the ticker for other work.
     pub fn of_queries(queue: TaskQueueHandle, others: &Rc<Self>) -> Rc<Self> {
         let beside = Some(Rc::clone(others));
         let ticker = Self::new(queue, &others.beats, QUERY_TICK, QUERY_TICK_IDLE_MAX, QUERY_OFFER_PAUSE);
         Rc::new(Self { beside, always_offers: true, ..ticker })
     }
 
-    /// Of all other work.
+    /// Creates the ticker for non-query work.
     pub fn of_others(queue: TaskQueueHandle, beats: &Rc<Beats>) -> Rc<Self> {
         Rc::new(Self::new(queue, beats, TICK, TICK_IDLE_MAX, OFFER_PAUSE))
     }
@@ -114,7 +115,8 @@ impl Ticker {
         }
     }
 
-    /// Before a task is polled: so often that it asks no clock.
+    /// Records activity and starts the timer if needed. This runs before every poll, so it avoids reading the
+    /// clock.
     pub fn note(self: &Rc<Self>) {
         self.idle.set(Duration::ZERO);
         if self.is_quick.replace(true) {
@@ -135,14 +137,15 @@ impl Ticker {
         });
     }
 
-    /// The running task has nothing more to do: if it is the last one there is nothing to be woken for.
+    /// Stops the timer early if the running task, which has no more work, is the only one that uses this
+    /// ticker.
     pub fn rest(&self) {
         if self.tasks.get() <= 1 {
             self.idle.set(self.idle_max);
         }
     }
 
-    /// Until it rings next, if it does.
+    /// Advances the idle time and returns the delay until the next tick, or `None` if the timer should stop.
     fn pause(&self) -> Option<Duration> {
         let idle = self.idle.get();
         let keeps_pace = self.beside.as_ref().is_some_and(|beside| beside.is_quick.get());
@@ -152,13 +155,14 @@ impl Ticker {
         (idle < self.idle_max).then_some(pause)
     }
 
-    /// After a task was polled.
+    /// If the time slice has expired, yields the CPU when needed and arms a one-shot timer. Call this after
+    /// every poll.
     pub fn guard(self: &Rc<Self>) {
         if !glommio::executor().need_preempt() {
             return;
         }
-        // The kernel's thread that makes a write durable waits for this processor, for up to 4 ms otherwise; so does,
-        // beside a long query, a client on this machine that has a batch to send.
+        // Without a yield, the kernel thread that makes a write durable can wait up to 4 ms for this CPU.
+        // During a long query, so can a local client that has a batch to send.
         if self.always_offers || is_writing() {
             self.courtesy.offer();
         }
@@ -166,7 +170,7 @@ impl Ticker {
             return;
         }
         let ticker = Rc::clone(self);
-        // In the queue that works: another one that becomes ready now would make its next turn longer.
+        // Use the current queue, because activating another queue now would lengthen this one's next slice.
         spawn_into(glommio::executor().current_task_queue(), async move {
             glommio::timer::sleep(GUARD).await;
             ticker.is_guarded.set(false);
@@ -174,7 +178,7 @@ impl Ticker {
     }
 }
 
-/// A task that has a ticker ring.
+/// Registers a task with a ticker until dropped.
 pub struct Ticked(Rc<Ticker>);
 
 impl Ticked {
@@ -198,7 +202,7 @@ impl Deref for Ticked {
     }
 }
 
-/// The task, with a timer that rings while it works.
+/// Wraps `task` so that `ticker` runs while the task is active.
 pub fn ticked(mut task: LocalFuture<()>, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
     let ticker = Ticked::new(ticker);
     poll_fn(move |cx| {
