@@ -1,8 +1,9 @@
-//! THE batch: the same bytes for mailbox, WAL, peer and hint. Drawn in docs/formats/batch.md.
+//! Write batches. Mailboxes, the WAL, replication and hints all use the same encoding, which is specified in
+//! docs/formats/batch.md.
 //!
-//! [`BatchBuilder`] makes one, point by point; [`Batch`] is the validated bytes, and reading it cannot fail: all
-//! lengths are checked once, in [`Batch::from_bytes`]. Series and rows are told by their difference to the one before, so
-//! they are read in order only.
+//! [`BatchBuilder`] builds a batch point by point. [`Batch::from_bytes`] validates all lengths once, so
+//! reading a [`Batch`] cannot fail. Series keys are prefix-compressed and rows are delta-encoded, so both
+//! must be read sequentially.
 
 mod builder;
 mod values;
@@ -15,16 +16,16 @@ use super::varint::{take_varint, take_varints, unzigzag};
 use super::versions::Version;
 use crate::index::active::KEY_BYTES_MAX;
 
-/// Bytes of the header.
+/// Size of the header in bytes.
 pub const HEADER_BYTES: usize = 48;
 const MAGIC: u16 = 0x4254;
 const FORMAT: u8 = 2;
-/// Flag: no row has a field of another type than the one that was decided.
+/// Header flag: all field types have been checked against the registered types.
 const CHECKED: u8 = 1;
-/// Least bytes of a series before its key: hash, and the two lengths of the key.
+/// Minimum size of a series entry: the hash, the shared prefix length and the suffix length.
 const SERIES_BYTES_MIN: usize = 8 + 2;
 
-/// Why bytes are not a batch.
+/// Describes the malformed part of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchError(pub &'static str);
 
@@ -36,7 +37,7 @@ impl std::fmt::Display for BatchError {
 
 impl std::error::Error for BatchError {}
 
-/// A validated batch: owned bytes and where its tables stand.
+/// A validated batch: the encoded bytes and the offsets of its tables.
 #[derive(Debug, Clone)]
 pub struct Batch {
     bytes: Vec<u8>,
@@ -46,7 +47,7 @@ pub struct Batch {
     times: (i64, i64),
 }
 
-/// One shape of a batch: a measurement and the fields of its rows, in order.
+/// A shape in a batch: a measurement and the ordered list of fields that a row has.
 #[derive(Debug, Clone, Copy)]
 pub struct ShapeRef<'a> {
     bytes: &'a [u8],
@@ -60,12 +61,12 @@ pub struct RowRef<'a> {
     /// Position in the shape table.
     pub shape: u32,
     pub timestamp: i64,
-    /// The values' bytes, in the order of the shape.
+    /// The encoded values, in the shape's field order.
     pub values: &'a [u8],
 }
 
 impl Batch {
-    /// Checks every length and takes the bytes over. Accepts exactly one batch, with nothing after it.
+    /// Validates `bytes`, which must contain exactly one batch, and takes ownership of them.
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, BatchError> {
         let header = Header::read(&bytes)?;
         if header.length as usize != bytes.len() {
@@ -75,7 +76,7 @@ impl Batch {
         let shapes_at = series_at + header.series_bytes as usize;
         let rows_at = shapes_at + header.shape_bytes as usize;
         if rows_at + header.row_bytes as usize != bytes.len() {
-            return Err(BatchError("tables do not fill the batch"));
+            return Err(BatchError("table sizes do not add up to the batch length"));
         }
         check_series(&bytes[series_at..shapes_at], header.series)?;
         let mut at = shapes_at;
@@ -92,11 +93,11 @@ impl Batch {
         Ok(batch)
     }
 
-    /// The [`times`](Self::times) of the rows.
+    /// Validates the rows and returns their minimum and maximum timestamp.
     fn check_rows(&self, header: &Header) -> Result<(i64, i64), BatchError> {
         let mut rest = &self.bytes[self.rows_at as usize..];
         let (mut before, mut times) = (RowStart::default(), NO_TIMES);
-        // Rows of one shape mostly follow each other: whether its values always have the same length is looked up once.
+        // Consecutive rows usually share a shape, so cache the properties of the last one.
         let (mut last_shape, mut fixed_length, mut integers) = (u32::MAX, None, None);
         for _ in 0..header.rows {
             let (row, after) = take_row(rest, &mut before).ok_or(BatchError("row"))?;
@@ -129,7 +130,8 @@ impl Batch {
         self.bytes
     }
 
-    /// Whether whoever made it has left out rows of wrong types: owners then take all of it.
+    /// Returns whether the coordinator has already removed rows with field type conflicts. If so, replicas
+    /// accept the whole batch.
     pub fn is_checked(&self) -> bool {
         self.bytes[3] & CHECKED != 0
     }
@@ -138,7 +140,8 @@ impl Batch {
         self.bytes[3] |= CHECKED;
     }
 
-    /// The batch without the rows of the shapes marked, and without what only those needed.
+    /// Returns a copy without the rows whose shape is marked in `rejected`, and without series and shapes
+    /// that become unused.
     pub fn without(&self, refused: &[bool]) -> Self {
         let (keys, mut builder) = (self.series().whole(), BatchBuilder::new());
         let (mut series, mut shapes) = (vec![None; self.series_count()], vec![None; self.shape_count()]);
@@ -158,18 +161,19 @@ impl Batch {
         builder.finish(version, node)
     }
 
-    /// (hybrid clock, node): the greater wins.
+    /// Returns the version, `(HLC timestamp, node ID)`. The higher version wins a conflict.
     pub fn version(&self) -> Version {
         (le_u64(&self.bytes, 8), le_u64(&self.bytes, 16))
     }
 
-    /// Of a batch that nobody has seen yet.
+    /// Sets the version. The batch must not have been stored or sent yet.
     pub fn set_version(&mut self, (clock, node): Version) {
         self.bytes[8..16].copy_from_slice(&clock.to_le_bytes());
         self.bytes[16..24].copy_from_slice(&node.to_le_bytes());
     }
 
-    /// The version of a batch that is not read otherwise; `None` when the bytes are too short for one.
+    /// Reads the version of an encoded batch without validating it. Returns `None` if `bytes` is shorter than
+    /// a header.
     pub fn version_of(bytes: &[u8]) -> Option<Version> {
         (bytes.len() >= HEADER_BYTES).then(|| (le_u64(bytes, 8), le_u64(bytes, 16)))
     }
@@ -186,12 +190,12 @@ impl Batch {
         le_u32(&self.bytes, 32) as usize
     }
 
-    /// The least and the greatest timestamp; without rows the first is greater.
+    /// Returns the minimum and maximum timestamp, or `(i64::MAX, i64::MIN)` if there are no rows.
     pub fn times(&self) -> (i64, i64) {
         self.times
     }
 
-    /// The series in the order of their positions.
+    /// Returns a reader over the series table, in position order.
     pub fn series(&self) -> SeriesTable<'_> {
         let length = le_u32(&self.bytes, 36) as usize;
         SeriesTable { rest: &self.bytes[HEADER_BYTES..HEADER_BYTES + length] }
@@ -201,28 +205,28 @@ impl Batch {
         ShapeRef { bytes: &self.bytes[self.shapes[position as usize] as usize..self.rows_at as usize] }
     }
 
-    /// The rows in arrival order.
+    /// Iterates over the rows in arrival order.
     pub fn rows(&self) -> Rows<'_> {
         Rows { rest: &self.bytes[self.rows_at as usize..], before: RowStart::default() }
     }
 }
 
-/// See [`Batch::series`].
+/// A sequential reader over a batch's prefix-compressed series table. See [`Batch::series`].
 #[derive(Debug, Clone)]
 pub struct SeriesTable<'a> {
     rest: &'a [u8],
 }
 
-/// The series of a batch side by side; see [`SeriesTable::whole`].
+/// A batch's decompressed series keys, for random access. See [`SeriesTable::decode_all`].
 #[derive(Debug, Default)]
 pub struct SeriesKeys {
     keys: Vec<u8>,
-    /// Hash, and where the key ends.
+    /// Each series' hash and the end offset of its key.
     ends: Vec<(u64, usize)>,
 }
 
 impl SeriesKeys {
-    /// Hash and canonical key of the series at a position of the table.
+    /// Returns the hash and canonical key of the series at `position`.
     pub fn get(&self, position: u32) -> (u64, &[u8]) {
         let at = position as usize;
         let start = at.checked_sub(1).map_or(0, |before| self.ends[before].1);
@@ -232,7 +236,7 @@ impl SeriesKeys {
 }
 
 impl<'a> SeriesTable<'a> {
-    /// All of the rest, for those that do not read it in order.
+    /// Decompresses all remaining keys for random access.
     pub fn whole(mut self) -> SeriesKeys {
         let (mut all, mut last) = (SeriesKeys::default(), 0);
         loop {
@@ -243,7 +247,8 @@ impl<'a> SeriesTable<'a> {
         }
     }
 
-    /// Brings `key` from the canonical key of the series before (empty before the first) to that of the next; its hash.
+    /// Advances `key` to the next series' key and returns its hash. `key` must hold the previous key, or be
+    /// empty on the first call.
     #[inline]
     pub fn next(&mut self, key: &mut Vec<u8>) -> Option<u64> {
         let (hash, shared, rest) = self.take()?;
@@ -252,7 +257,8 @@ impl<'a> SeriesTable<'a> {
         Some(hash)
     }
 
-    /// As [`Self::next`], with the key appended to the keys in `arena`, the one before standing at `before..`.
+    /// Like [`Self::next`], but appends the key to `arena`, in which the previous key starts at offset
+    /// `previous`.
     #[inline]
     pub fn next_into(&mut self, arena: &mut Vec<u8>, before: usize) -> Option<u64> {
         let (hash, shared, rest) = self.take()?;
@@ -262,7 +268,8 @@ impl<'a> SeriesTable<'a> {
         Some(hash)
     }
 
-    /// Hash, length of what the key has in common with the one before, and the rest of the key of the next series.
+    /// Returns the next series' hash, the length of the prefix shared with the previous key, and the key's
+    /// suffix.
     #[inline(always)]
     pub fn take(&mut self) -> Option<(u64, usize, &'a [u8])> {
         let (hash, rest) = self.rest.split_first_chunk::<8>()?;
@@ -281,15 +288,16 @@ fn with_time((min, max): (i64, i64), timestamp: i64) -> (i64, i64) {
     (min.min(timestamp), max.max(timestamp))
 }
 
-/// What a row is told from: the row before.
+/// The state from the previous row that the next row is delta-encoded against.
 #[derive(Debug, Clone, Copy, Default)]
 struct RowStart {
-    /// The position after the series of the row before.
+    /// The previous row's series position plus one.
     series: u32,
     timestamp: i64,
 }
 
-/// Takes the row at the front of `bytes`; what is left. `None` when it is cut or malformed.
+/// Decodes the first row of `bytes` and returns it with the remaining bytes. Returns `None` if the row is
+/// truncated or malformed.
 #[inline(always)]
 fn take_row<'a>(mut bytes: &'a [u8], before: &mut RowStart) -> Option<(RowRef<'a>, &'a [u8])> {
     let [step, shape, time_step, length] = take_varints(&mut bytes)?;
@@ -301,7 +309,7 @@ fn take_row<'a>(mut bytes: &'a [u8], before: &mut RowStart) -> Option<(RowRef<'a
     Some((RowRef { series, shape, timestamp, values }, rest))
 }
 
-/// See [`Batch::rows`].
+/// An iterator over a batch's rows. See [`Batch::rows`].
 #[derive(Debug, Clone)]
 pub struct Rows<'a> {
     rest: &'a [u8],
@@ -320,7 +328,7 @@ impl<'a> Iterator for Rows<'a> {
 }
 
 impl<'a> ShapeRef<'a> {
-    /// The measurement's name, unescaped.
+    /// Returns the unescaped measurement name.
     pub fn measurement(&self) -> &'a [u8] {
         let length = le_u16(self.bytes, 0) as usize;
         &self.bytes[2..2 + length]
@@ -330,7 +338,7 @@ impl<'a> ShapeRef<'a> {
         le_u16(self.bytes, 2 + le_u16(self.bytes, 0) as usize) as usize
     }
 
-    /// Types and names of the fields, in the order of the values.
+    /// Iterates over the field types and names, in value order.
     pub fn fields(&self) -> impl Iterator<Item = (FieldType, &'a [u8])> + use<'a> {
         let bytes = self.bytes;
         let mut at = 4 + le_u16(bytes, 0) as usize;
@@ -344,22 +352,23 @@ impl<'a> ShapeRef<'a> {
     }
 }
 
-/// Version and number of rows of a batch's bytes, for those who only keep them.
+/// Returns the HLC timestamp and row count of an encoded batch, reading only its header.
 pub fn outline(batch: &[u8]) -> Option<(u64, u64)> {
     Header::read(batch).ok().map(|header| (le_u64(batch, 8), u64::from(header.rows)))
 }
 
-/// How many fields a shape has, if all are integers.
+/// Returns the shape's field count if all of its fields are integers.
 fn integer_count(shape: ShapeRef<'_>) -> Option<usize> {
     let mut types = shape.fields().map(|(field_type, _)| field_type);
     let are_integers = types.all(|field_type| matches!(field_type, FieldType::Integer | FieldType::Unsigned));
     are_integers.then(|| shape.fields().count())
 }
 
-/// Whether the values are so many integers; `false` of some that are very long, too. Looks at all bytes at once.
+/// Quickly checks that `values` is exactly `count` varints. May return false for valid input with long
+/// varints.
 fn are_integers(values: &[u8], count: usize) -> bool {
     let is_end = |byte: &u8| *byte < 0x80;
-    // None of them can be longer than nine bytes then, and those are always sound.
+    // Within this length no varint exceeds nine bytes, so none can overflow.
     values.len() <= count + 8
         && values.last().is_some_and(is_end)
         && values.iter().filter(|byte| is_end(byte)).count() == count
@@ -378,7 +387,7 @@ struct Header {
 impl Header {
     fn read(bytes: &[u8]) -> Result<Self, BatchError> {
         if bytes.len() < HEADER_BYTES {
-            return Err(BatchError("shorter than its header"));
+            return Err(BatchError("truncated header"));
         }
         if le_u16(bytes, 0) != MAGIC {
             return Err(BatchError("magic"));
@@ -414,7 +423,7 @@ impl Header {
     }
 }
 
-/// Checks a series table: `count` entries and nothing else.
+/// Validates that a series table has exactly `count` entries.
 fn check_series(mut bytes: &[u8], count: u32) -> Result<(), BatchError> {
     if count as usize > bytes.len() / SERIES_BYTES_MIN {
         return Err(BatchError("series table"));
@@ -427,7 +436,8 @@ fn check_series(mut bytes: &[u8], count: u32) -> Result<(), BatchError> {
         let length = take_varint(&mut rest).filter(|length| *length <= rest.len() as u64);
         let length = length.ok_or(BatchError("series key"))?;
         key_length = shared + length;
-        // A few bytes may stand for a long key: a batch from elsewhere must not unfold without bound.
+        // Prefix compression lets a few bytes represent a long key, so limit the expanded size of untrusted
+        // input.
         if key_length > KEY_BYTES_MAX as u64 {
             return Err(BatchError("series key"));
         }
@@ -436,7 +446,7 @@ fn check_series(mut bytes: &[u8], count: u32) -> Result<(), BatchError> {
     if bytes.is_empty() { Ok(()) } else { Err(BatchError("series table")) }
 }
 
-/// Checks the shape at `at`; where the next one starts.
+/// Validates the shape at offset `at` and returns the offset of the next one.
 fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError> {
     let short = BatchError("shape");
     let u16_at = |at: usize| (at + 2 <= end).then(|| le_u16(bytes, at) as usize).ok_or(short.clone());
@@ -452,7 +462,7 @@ fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError>
     if at > end { Err(short) } else { Ok(at) }
 }
 
-/// Bytes of the values of every row of a shape; `None` when they differ.
+/// Returns the encoded size of a row's values if it is fixed for this shape.
 fn values_length(shape: ShapeRef<'_>) -> Option<usize> {
     shape.fields().try_fold(0, |sum, (field_type, _)| match field_type {
         FieldType::Float => Some(sum + 8),
@@ -466,7 +476,7 @@ fn check_values(shape: ShapeRef<'_>, mut values: &[u8]) -> Result<(), BatchError
         let length = value_length(values, field_type).ok_or(BatchError("value"))?;
         values = &values[length..];
     }
-    if values.is_empty() { Ok(()) } else { Err(BatchError("values are longer than their shape")) }
+    if values.is_empty() { Ok(()) } else { Err(BatchError("trailing bytes after a row's values")) }
 }
 
 #[inline]

@@ -1,9 +1,11 @@
-//! Bytes of plain values, written by hand where they are drawn: what is stored of the catalogue, and what nodes say to each
-//! other.
+//! A compact binary encoding for stored cluster metadata and messages between nodes.
 //!
-//! Integers are LEB128 varints (signed ones zigzag), texts and bytes are length-prefixed, options are a byte 0 or 1 before
-//! the value, lists a count before the items, enums a number. Nothing read from bytes can panic or take more memory than a
-//! few times their length.
+//! - Integers are LEB128 varints. Signed integers are zigzag-encoded first.
+//! - Strings and byte arrays have a length prefix, and lists have a count prefix.
+//! - An option is the byte 0, or the byte 1 followed by the value.
+//! - An enum is a numeric tag.
+//!
+//! Decoding never panics and never allocates more than a small multiple of the input size.
 
 use std::sync::Arc;
 
@@ -11,23 +13,24 @@ use super::id::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
 use super::time::TimeRange;
 use super::varint::{put_varint, take_varint, unzigzag, zigzag};
 
-/// Bytes are not what was written; what was being read.
+/// A decoding error. The string names the item that was being read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
-/// A type with bytes of its own.
+/// A type with a binary encoding. `put` appends the encoding, and `take` decodes a value and advances the
+/// input.
 pub trait Coded: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed>;
 }
 
-/// The value that all of the bytes are.
+/// Decodes one value. Fails if any bytes remain.
 pub fn whole<T: Coded>(mut bytes: &[u8]) -> Result<T, Malformed> {
     let value = T::take(&mut bytes)?;
-    if bytes.is_empty() { Ok(value) } else { Err(Malformed("bytes after a value")) }
+    if bytes.is_empty() { Ok(value) } else { Err(Malformed("trailing bytes")) }
 }
 
-/// The bytes of one value.
+/// Encodes one value into a new buffer.
 pub fn bytes_of<T: Coded>(value: &T) -> Vec<u8> {
     let mut out = Vec::new();
     value.put(&mut out);
@@ -99,7 +102,7 @@ impl Coded for String {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        String::from_utf8(Vec::take(bytes)?).map_err(|_| Malformed("text"))
+        String::from_utf8(Vec::take(bytes)?).map_err(|_| Malformed("UTF-8 string"))
     }
 }
 
@@ -116,7 +119,7 @@ impl<T: Coded> Coded for Option<T> {
     }
 }
 
-/// Items take at least a byte each, so a false count cannot make a large allocation.
+/// Each item takes at least one byte, so a corrupt count cannot cause a large allocation.
 impl<T: Coded> Coded for Vec<T> {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.len() as u64);
@@ -185,7 +188,7 @@ macro_rules! coded_id {
     };
 }
 
-/// Writes the named fields of a struct one after the other, and reads them back in the same order.
+/// Implements `BinaryCodec` for a struct by encoding the listed fields in order.
 #[macro_export]
 macro_rules! coded_struct {
     ($type:ty { $($field:ident),* $(,)? }) => {
@@ -202,7 +205,7 @@ macro_rules! coded_struct {
     };
 }
 
-/// An enum of plain numbers.
+/// Implements `BinaryCodec` for a fieldless enum, using the given one-byte tags.
 #[macro_export]
 macro_rules! coded_enum {
     ($type:ident { $($number:literal => $variant:ident),* $(,)? }) => {

@@ -1,6 +1,6 @@
 //! Typed columns: one slot per row, with a bitmap of the rows that have a value.
 //!
-//! Kernels run over the dense slices; a slot without a value holds the type's zero (an empty string).
+//! Kernels operate on the dense slices. A slot without a value holds zero, false or an empty string.
 
 use super::field::{FieldType, Value};
 
@@ -53,7 +53,7 @@ impl Bitmap {
         self.words.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// The bits `start..end`.
+    /// Returns a copy of bits `start..end`.
     pub fn part(&self, start: usize, end: usize) -> Self {
         let (first, shift, len) = (start / 64, start % 64, end - start);
         let word = |at: usize| self.words.get(at).copied().unwrap_or(0);
@@ -66,7 +66,7 @@ impl Bitmap {
         Self { words, len }
     }
 
-    /// Positions of the bits that are set, ascending.
+    /// Iterates over the positions of the set bits in ascending order.
     pub fn ones(&self) -> impl Iterator<Item = usize> {
         self.words.iter().enumerate().flat_map(|(at, word)| {
             let mut left = *word;
@@ -79,7 +79,7 @@ impl Bitmap {
     }
 }
 
-/// Strings end to end; string `i` is `bytes[ends[i-1]..ends[i]]`.
+/// Concatenated strings. String `i` is `bytes[ends[i-1]..ends[i]]`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StringColumn {
     pub ends: Vec<u32>,
@@ -143,7 +143,7 @@ impl ColumnData {
     }
 }
 
-/// One column of some rows. `present` is `None` when every row has a value.
+/// A nullable column. `present` is `None` when every row has a value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Column {
     pub data: ColumnData,
@@ -155,14 +155,14 @@ impl Column {
         Self::absent(field_type, 0)
     }
 
-    /// A column of one value.
+    /// Creates a column that contains a single value.
     pub fn of(value: &Value) -> Self {
         let mut column = Self::empty(value.field_type());
         column.push(Some(value));
         column
     }
 
-    /// A column of `rows` absent values.
+    /// Creates a column of `rows` absent values.
     pub fn absent(field_type: FieldType, rows: usize) -> Self {
         let data = match field_type {
             FieldType::Float => ColumnData::Float(vec![0.0; rows]),
@@ -186,7 +186,7 @@ impl Column {
         self.len() == 0
     }
 
-    /// Memory of the values, in bytes.
+    /// Returns the size of the values and bitmap in bytes.
     pub fn bytes(&self) -> usize {
         let data = match &self.data {
             ColumnData::Float(_) | ColumnData::Integer(_) | ColumnData::Unsigned(_) => 8 * self.len(),
@@ -206,7 +206,7 @@ impl Column {
         !self.is_empty() && self.present.as_ref().is_none_or(|bits| bits.words.iter().any(|word| *word != 0))
     }
 
-    /// Takes all rows out; the memory stays.
+    /// Removes all rows but keeps the capacity.
     pub fn clear(&mut self) {
         match &mut self.data {
             ColumnData::Float(values) => values.clear(),
@@ -221,7 +221,7 @@ impl Column {
         self.present = None;
     }
 
-    /// The value of row `at`, or `None` when it is absent. For tests and slow paths.
+    /// Returns the value of row `at`, or `None` if it is absent. Intended for tests and slow paths.
     pub fn get(&self, at: usize) -> Option<Value> {
         if !self.is_present(at) {
             return None;
@@ -235,7 +235,7 @@ impl Column {
         })
     }
 
-    /// Adds one row. A value of another type than the column's counts as absent.
+    /// Appends one row. A value of the wrong type is stored as absent.
     pub fn push(&mut self, value: Option<&Value>) {
         let rows = self.len();
         let pushed = match (&mut self.data, value) {

@@ -1,17 +1,20 @@
-//! Bytes of columns and of lists of numbers, as nodes send them: the numbers stand as they do in memory, so that an answer
-//! is written and read as fast as it is copied.
+//! The wire format of columns and numeric arrays. Numbers use their in-memory representation, so encoding and
+//! decoding query results is as fast as a copy.
 //!
-//!     numbers   a fixed number of bytes each, the least first
-//!     bitmap    numbers of 8 bytes, one for 64 rows
-//!     column    type u8 | rows varint | present u8: 1 if a bitmap follows | values
-//!     values    numbers of 8 bytes; booleans: a byte each; texts: where each ends as numbers of 4 bytes, then the texts
+//! ```text
+//! numbers  fixed width, little-endian
+//! bitmap   one u64 per 64 rows
+//! column   u8 type | varint rows | u8 has bitmap | bitmap, if any | values
+//! values   numeric: 8 bytes each; boolean: 1 byte each; string: u32 end offsets, then the contents
+//! ```
 //!
-//! What is read fits together: as many slots as rows, texts within their bytes, no bit beyond the last row.
+//! Decoding validates that there is one slot per row, that string offsets are in bounds, and that no bit is
+//! set past the last row.
 
 use super::coded::{Coded, Malformed, take_byte};
 use super::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
 
-/// A number with a fixed number of bytes.
+/// A number with a fixed-width encoding.
 pub trait Number<const BYTES: usize>: Copy {
     fn to_bytes(self) -> [u8; BYTES];
     fn from_bytes(bytes: [u8; BYTES]) -> Self;
@@ -33,7 +36,7 @@ macro_rules! number {
 
 number! { i64, 8; u64, 8; f64, 8; u32, 4; }
 
-/// Appends numbers; how many there are is told elsewhere.
+/// Appends numbers without a count prefix.
 pub fn put_numbers<const BYTES: usize, T: Number<BYTES>>(out: &mut Vec<u8>, numbers: &[T]) {
     let start = out.len();
     out.resize(start + numbers.len() * BYTES, 0);
@@ -63,11 +66,11 @@ impl Coded for FieldType {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Self::from_byte(take_byte(bytes)?).ok_or(Malformed("type of a field"))
+        Self::from_byte(take_byte(bytes)?).ok_or(Malformed("field type"))
     }
 }
 
-/// A type, then the value: a column of one row without its frame.
+/// Encoded as the type followed by the value.
 impl Coded for Value {
     fn put(&self, out: &mut Vec<u8>) {
         self.field_type().put(out);
@@ -129,7 +132,7 @@ impl Coded for Column {
             FieldType::String => {
                 let ends: Vec<u32> = take_numbers(bytes, rows)?;
                 if !ends.is_sorted() {
-                    return Err(Malformed("ends of texts"));
+                    return Err(Malformed("string offsets"));
                 }
                 let texts = take_bytes(bytes, ends.last().map_or(0, |end| *end as usize))?.to_vec();
                 ColumnData::String(StringColumn { ends, bytes: texts })

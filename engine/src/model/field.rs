@@ -1,6 +1,6 @@
 //! Field types and single values.
 
-/// The type of a field. The numbers are a format: they stand in batches, WAL and TSM files.
+/// The type of a field. The discriminants are stored in batches, the WAL and TSM files, and must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum FieldType {
@@ -23,7 +23,7 @@ impl FieldType {
         })
     }
 
-    /// The name InfluxQL and error texts use.
+    /// Returns the name used in InfluxQL and in error messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Float => "float",
@@ -35,7 +35,7 @@ impl FieldType {
     }
 }
 
-/// One value of a field, owned. Hot paths use typed columns instead.
+/// An owned field value. Hot paths use typed columns instead.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     Float(f64),

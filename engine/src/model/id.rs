@@ -1,4 +1,4 @@
-//! Newtype ids. Meta hands them out; nothing on disk is named by a user's text.
+//! ID newtypes. The meta store assigns the IDs. Paths on disk use them instead of user-supplied names.
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
@@ -15,11 +15,11 @@ macro_rules! id {
 }
 
 id!(
-    /// One slice of a shard group by series hash; the unit of placement. Unique in the cluster.
+    /// A shard: one hash partition of a shard group, and the unit of placement. Unique in the cluster.
     ShardId
 );
 id!(
-    /// All shards of one retention policy for one span of time. Unique in the cluster.
+    /// A shard group: all shards of one retention policy for one time range. Unique in the cluster.
     ShardGroupId
 );
 id!(

@@ -1,23 +1,27 @@
-//! Folds over dense typed slices, shared by block statistics and scans so that both give the same bits.
+//! Aggregation kernels over dense typed slices. Block statistics and scans share them so that both produce
+//! bit-identical results.
 //!
-//! Rules, all of them visible in answers:
-//! * **Order of a float sum**: from the first value to the last, one addition at a time, starting at `-0.0` (the
-//!   neutral element of float addition). It is what InfluxDB gives for one series, bit for bit. [`LONG_SUM`] values or
-//!   more are dealt to [`LANES`] sums in turn, which a processor adds at once: many times as fast, nearer to the true
-//!   sum, and other in the last digits. A block's sum is this kernel over the block's present values.
+//! These rules are visible in query results:
+//! * Floats are summed from first to last, starting from `-0.0` (the additive identity). For a single series
+//!   this matches InfluxDB bit for bit.
+//! * With [`LONG_SUM`] or more values, floats are instead distributed round-robin over [`LANES`] partial
+//!   sums. This is many times faster and more accurate, but the last digits can differ from InfluxDB's.
+//! * A block's stored sum is this kernel applied to the block's present values.
 //! * Integer sums wrap.
-//! * Least and greatest: the first row of those equal. A NaN never wins over a number.
+//! * Minimum and maximum select the first of several equal values, and prefer any number to NaN.
 //!
-//! `present` is the rows' bitmap, or `None` when every row has a value; slots without a value may hold anything.
+//! `present` is the presence bitmap, or `None` if every row has a value. The contents of absent slots are
+//! ignored.
 
 use std::ops::Range;
 
 use super::column::Bitmap;
 
-/// Rows taken together by the lane kernels: four AVX2 registers of 64-bit values, enough to hide latency.
+/// Values per iteration of the vectorized kernels. Four AVX2 registers of 64-bit values are enough to hide
+/// instruction latency.
 const LANES: usize = 16;
 
-/// Present rows within `rows`.
+/// Counts the present rows within `rows`.
 pub fn count_present(present: Option<&Bitmap>, rows: Range<usize>) -> usize {
     match present {
         None => rows.len(),
@@ -25,7 +29,7 @@ pub fn count_present(present: Option<&Bitmap>, rows: Range<usize>) -> usize {
     }
 }
 
-/// The first present row within `rows`.
+/// Returns the first present row within `rows`.
 pub fn first_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     match present {
         None => (!rows.is_empty()).then_some(rows.start),
@@ -35,7 +39,7 @@ pub fn first_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usi
     }
 }
 
-/// The last present row within `rows`.
+/// Returns the last present row within `rows`.
 pub fn last_present(present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     match present {
         None => rows.end.checked_sub(1).filter(|_| !rows.is_empty()),
@@ -62,7 +66,8 @@ pub fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut each: 
     }
 }
 
-/// The bitmap's words that touch `rows`, masked to them, with the row of their lowest bit.
+/// Iterates over the bitmap words that overlap `rows`. Yields each word's first row and the word masked to
+/// `rows`.
 fn words_of(bits: &Bitmap, rows: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> + '_ {
     let words = if rows.is_empty() { 0..0 } else { rows.start / 64..rows.end.div_ceil(64) };
     words.map(move |at| {
@@ -78,10 +83,11 @@ fn words_of(bits: &Bitmap, rows: Range<usize>) -> impl DoubleEndedIterator<Item 
     })
 }
 
-/// So many floats are summed in lanes.
+/// Minimum number of floats for which the sum is vectorized.
 const LONG_SUM: usize = 512;
 
-/// The sum of the present values within `rows`, in the order told above; `None` without any.
+/// Sums the present values within `rows`, in the order given in the module docs. Returns `None` if there are
+/// none.
 pub fn sum_floats(values: &[f64], present: Option<&Bitmap>, rows: Range<usize>) -> Option<f64> {
     let count = count_present(present, rows.clone());
     match present {
@@ -114,7 +120,7 @@ pub fn sum_floats(values: &[f64], present: Option<&Bitmap>, rows: Range<usize>) 
     }
 }
 
-/// Each of the first half takes one of the second half, until one is left.
+/// Reduces the partial sums by repeatedly adding the upper half to the lower half.
 fn sum_of_lanes(mut sums: [f64; LANES]) -> f64 {
     let mut half = LANES / 2;
     while half > 0 {
@@ -126,10 +132,10 @@ fn sum_of_lanes(mut sums: [f64; LANES]) -> f64 {
     sums[0]
 }
 
-/// Ranges whose floats are summed at once.
+/// Number of ranges that [`sum_float_ranges`] sums at once.
 pub const TOGETHER: usize = 4;
 
-/// [`sum_floats`] of several ranges of values that are all present; `-0.0` of an empty one.
+/// Computes [`sum_floats`] for several ranges without absent values. An empty range sums to `-0.0`.
 pub fn sums_of_floats(values: &[f64], rows: &[Range<usize>; TOGETHER]) -> [f64; TOGETHER] {
     if rows.iter().any(|rows| rows.len() >= LONG_SUM) {
         return rows.clone().map(|rows| sum_floats(values, None, rows).unwrap_or(-0.0));
@@ -137,8 +143,8 @@ pub fn sums_of_floats(values: &[f64], rows: &[Range<usize>; TOGETHER]) -> [f64; 
     sums_in_step(values, rows)
 }
 
-/// The sums from left to right. In one range every addition waits for the one before; those of another range do not, and
-/// go on meanwhile.
+/// Sums each range from left to right. Additions within a range depend on each other, so the ranges are
+/// interleaved to keep the CPU busy.
 fn sums_in_step(values: &[f64], rows: &[Range<usize>; TOGETHER]) -> [f64; TOGETHER] {
     let mut rest = rows.clone().map(|rows| &values[rows]);
     let mut sums = [-0.0; TOGETHER];
@@ -159,9 +165,9 @@ fn sums_in_step(values: &[f64], rows: &[Range<usize>; TOGETHER]) -> [f64; TOGETH
     }
 }
 
-/// Adds as many values of the ranges named as the shortest of them has.
+/// Advances the ranges listed in `lanes` in lockstep until the shortest is exhausted.
 #[inline]
-#[expect(clippy::needless_range_loop, reason = "a row of all the pieces at a time")]
+#[expect(clippy::needless_range_loop, reason = "the index is shared by all slices")]
 fn add_together<const N: usize>(
     lanes: [usize; N],
     rest: &mut [&[f64]; TOGETHER],
@@ -181,7 +187,7 @@ fn add_together<const N: usize>(
     }
 }
 
-/// The wrapping sum of the present values within `rows`; `None` without any.
+/// Returns the wrapping sum of the present values within `rows`, or `None` if there are none.
 pub fn sum_integers(values: &[i64], present: Option<&Bitmap>, rows: Range<usize>) -> Option<i64> {
     if count_present(present, rows.clone()) == 0 {
         return None;
@@ -198,7 +204,7 @@ pub fn sum_integers(values: &[i64], present: Option<&Bitmap>, rows: Range<usize>
     Some(sum)
 }
 
-/// The wrapping sum of the present values within `rows`; `None` without any.
+/// Returns the wrapping sum of the present values within `rows`, or `None` if there are none.
 pub fn sum_unsigned(values: &[u64], present: Option<&Bitmap>, rows: Range<usize>) -> Option<u64> {
     if count_present(present, rows.clone()) == 0 {
         return None;
@@ -215,10 +221,10 @@ pub fn sum_unsigned(values: &[u64], present: Option<&Bitmap>, rows: Range<usize>
     Some(sum)
 }
 
-/// What least and greatest are taken of.
+/// A value type that the minimum and maximum kernels support.
 pub trait Scalar: Copy + PartialOrd {
-    /// Whether any order of comparing gives the same: a plain loop over such values vectorises, of floats only one that
-    /// spells out its lanes does.
+    /// Whether the type is totally ordered. The compiler vectorizes a plain loop over such types, whereas
+    /// floats need explicit lanes.
     const IS_TOTAL: bool;
 }
 
@@ -238,19 +244,20 @@ impl Scalar for bool {
     const IS_TOTAL: bool = true;
 }
 
-/// The row of the least present value within `rows`, the first of those equal.
+/// Returns the first row with the minimum present value within `rows`.
 #[inline]
 pub fn least<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     extreme(values, present, rows, |a, b| a < b)
 }
 
-/// The row of the greatest present value within `rows`, the first of those equal.
+/// Returns the first row with the maximum present value within `rows`.
 #[inline]
 pub fn greatest<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
     extreme(values, present, rows, |a, b| a > b)
 }
 
-/// Two passes over dense rows, both of which vectorise: the best value, then where it first stands.
+/// Returns the first row with the best value according to `better`. Dense input takes two vectorized passes:
+/// one finds the value and the other its position.
 #[inline]
 fn extreme<T: Scalar>(
     values: &[T],
@@ -271,7 +278,7 @@ fn extreme<T: Scalar>(
     if let Some(at) = position_of(slice, best) {
         return Some(rows.start + at);
     }
-    // The first value is a NaN, which nothing beat: look again, letting any number win.
+    // The first value is NaN, so no comparison succeeded. Search again, preferring any number to NaN.
     let mut held = 0;
     for at in 1..slice.len() {
         if replaces(slice[at], slice[held], &better) {
@@ -281,7 +288,7 @@ fn extreme<T: Scalar>(
     Some(rows.start + held)
 }
 
-/// The best value, of floats in lanes; the first one when it is a NaN.
+/// Returns the best value according to `better`. If the first value is NaN, returns NaN.
 #[inline]
 fn best_of<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> {
     let mut best = *slice.first()?;
@@ -301,7 +308,7 @@ fn best_of<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> 
     Some(best)
 }
 
-/// Where a value first stands: chunks without it are passed over as a whole.
+/// Returns the first position of `target`, testing a whole chunk at a time.
 #[inline]
 fn position_of<T: Copy + PartialEq>(slice: &[T], wanted: T) -> Option<usize> {
     let (chunks, tail) = slice.as_chunks::<LANES>();
@@ -311,14 +318,15 @@ fn position_of<T: Copy + PartialEq>(slice: &[T], wanted: T) -> Option<usize> {
     Some(before + near.iter().position(|value| *value == wanted)?)
 }
 
-/// The greatest (least) of dense rows without where it stands; `None` without rows and when it may be a NaN.
+/// Returns the maximum of a dense slice if `is_max` is set, otherwise the minimum. Returns `None` if the
+/// slice is empty or starts with NaN.
 #[inline]
 pub fn extreme_value<T: Scalar>(slice: &[T], is_greatest: bool) -> Option<T> {
     let best = if is_greatest { best_of(slice, &|a, b| a > b) } else { best_of(slice, &|a, b| a < b) };
     best.filter(|best| best.partial_cmp(best).is_some())
 }
 
-/// Whether `new` takes the place of `held`: it is better, or `held` is a NaN and it is not.
+/// Returns whether `new` is better than `current`, or is a number while `current` is NaN.
 #[inline]
 #[expect(clippy::eq_op, reason = "only a NaN differs from itself")]
 fn replaces<T: Scalar>(new: T, held: T, better: &impl Fn(T, T) -> bool) -> bool {
@@ -343,7 +351,7 @@ mod tests {
         assert_eq!(sum_floats(&values, Some(&Bitmap::filled(5, false)), 0..5), None);
     }
 
-    /// Sums as the rule at the top of this file tells.
+    /// Reference implementation of the summation order in the module docs.
     fn sum_by_rule(values: &[f64]) -> Option<f64> {
         let plain = |values: &[f64]| values.iter().fold(-0.0, |sum, value| sum + value);
         let lane = |lane: usize| values.iter().skip(lane).step_by(16).fold(-0.0, |sum, value| sum + value);
@@ -366,7 +374,7 @@ mod tests {
         assert_eq!(least(&[f64::NAN, 3.0, 2.0, 2.0], None, 0..4), Some(2));
         assert_eq!(greatest(&[f64::NAN, 3.0, f64::NAN], Some(&Bitmap::filled(3, true)), 0..3), Some(1));
         assert_eq!(least(&[f64::NAN], None, 0..1), Some(0));
-        assert_eq!(extreme_value(&[f64::NAN, 3.0], true), None, "for the look that finds the 3");
+        assert_eq!(extreme_value(&[f64::NAN, 3.0], true), None, "a leading NaN needs the slow path");
         assert_eq!(extreme_value(&[2.0, f64::NAN, 3.0], true), Some(3.0));
         assert_eq!(extreme_value(&[4i64, 1, 9, 1], false), Some(1));
         assert_eq!(extreme_value::<i64>(&[], true), None);

@@ -1,14 +1,17 @@
-//! Rows that came in runs, each of them a little late, brought to order where they stand in columns: two requests that two
-//! cores read side by side leave the rows of one behind the later ones of the other.
+//! Sorts slightly late runs of rows in place, after they have been decoded into columns.
+//!
+//! Such runs occur when two cores parse two requests concurrently, so that the rows of one request arrive
+//! after newer rows of the other.
 
 use super::column::{Bitmap, Column, ColumnData, StringColumn};
 use super::row_order::place_after;
 use super::rows::Rows;
 
-/// Rows that change places for each that was added; beyond it their order is cheaper to find before they are read.
+/// Maximum number of rows moved per added row. Beyond this, it is cheaper to sort the rows before decoding
+/// them.
 const MOVED_PER_ROW: usize = 4;
 
-/// A run of rows that goes before others: rows `start..middle` change places with rows `middle..end`.
+/// A rotation that swaps rows `start..middle` with rows `middle..end`.
 #[derive(Debug, Clone, Copy)]
 struct Turn {
     start: usize,
@@ -17,9 +20,10 @@ struct Turn {
 }
 
 impl Rows {
-    /// Brings the rows from `start` on to their places among all, those before being in order; of one time those that came
-    /// first stay first. Answers the first row that changed places, or `start`; `None`, and the rows are in no order, when
-    /// very many would have to.
+    /// Stably inserts the rows from `start` onward into the sorted rows before them.
+    ///
+    /// Returns the first row that moved, or `start` if that is lower. Returns `None` if too many rows would
+    /// have to move. The rows are then inconsistent and must be discarded.
     pub(crate) fn bring_in(&mut self, start: usize) -> Option<usize> {
         let turns = self.turn_times(start)?;
         self.columns.iter_mut().for_each(|column| column.turn(&turns));
@@ -99,7 +103,8 @@ mod tests {
     use super::super::rows::Field;
     use super::*;
 
-    /// Rows of these times, whose values tell where they came: integers, and strings and booleans with gaps.
+    /// Builds rows whose values identify their original position. The string and boolean columns have absent
+    /// values.
     fn rows_of(times: &[i64]) -> Rows {
         let mut rows = Rows { times: times.to_vec(), ..Rows::default() };
         for (name, field_type) in
@@ -120,7 +125,7 @@ mod tests {
         rows
     }
 
-    /// Time and values of each row.
+    /// Returns the timestamp and values of each row in `order`.
     fn read(rows: &Rows, order: impl Iterator<Item = usize>) -> Vec<(i64, Vec<Option<Value>>)> {
         order.map(|at| (rows.times[at], rows.columns.iter().map(|column| column.get(at)).collect())).collect()
     }
@@ -131,7 +136,8 @@ mod tests {
             runs in prop::collection::vec((-12i64..12, 1i64..10), 1..20),
             before in 0usize..40,
         ) {
-            let runs = (0..).zip(runs).flat_map(|(at, (late, length))| (at * 5 - late..).take(length as usize));
+            let runs =
+                (0..).zip(runs).flat_map(|(at, (late, length))| (at * 5 - late..).take(length as usize));
             let mut times: Vec<i64> = runs.collect();
             let before = before.min(times.len());
             times[..before].sort();
@@ -139,7 +145,10 @@ mod tests {
             let mut rows = former.clone();
             if let Some(first) = rows.bring_in(before) {
                 let order = time_order(&times);
-                prop_assert_eq!(read(&rows, 0..rows.len()), read(&former, order.into_iter().map(|at| at as usize)));
+                prop_assert_eq!(
+                    read(&rows, 0..rows.len()),
+                    read(&former, order.into_iter().map(|at| at as usize))
+                );
                 prop_assert_eq!(read(&rows, 0..first), read(&former, 0..first));
                 prop_assert!(first <= before);
             }

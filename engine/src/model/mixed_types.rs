@@ -1,11 +1,12 @@
 //! Rows in which one field has values of several types.
 //!
-//! Type checks only decide which writes are accepted, so a second type can always get in: through a write that
-//! overlaps `DROP MEASUREMENT`, a network partition or a restore. A column is therefore identified by its name
-//! and its type, and a field has one column per type.
+//! Type checks only decide which writes are accepted. A second type can still be stored because of a write
+//! that overlaps `DROP MEASUREMENT`, a network partition or a restore. A column is therefore identified by
+//! its name and type, and a field has one column per type.
 //!
-//! Invariant: a row has at most one value per field name. A later write of the same field and timestamp replaces
-//! the earlier value, whatever their types. One column of versions per name is thus enough for all its types.
+//! Invariant: a row has at most one value per field name. A later write of the same field and timestamp
+//! replaces the earlier value, regardless of type. One version column per name is therefore enough for all of
+//! its types.
 
 use hashbrown::{HashMap, HashSet};
 use smallvec::{SmallVec, smallvec};
@@ -16,7 +17,7 @@ use super::rows::{Field, Rows, WALKED_MAX};
 pub(super) type SameName = SmallVec<[usize; 2]>;
 
 impl Field {
-    /// Returns whether `other` is the same field with another type.
+    /// Returns whether `other` has the same name but a different type.
     pub(crate) fn is_retyped(&self, other: &Self) -> bool {
         self.field_type != other.field_type && self.name == other.name
     }
@@ -53,13 +54,13 @@ impl Rows {
         groups
     }
 
-    /// Returns the one among `columns` that has a value in `row`.
+    /// Returns the column among `columns` that has a value in `row`, if any.
     pub(super) fn column_with_value(&self, columns: &[usize], row: usize) -> Option<usize> {
         columns.iter().copied().find(|&at| self.columns[at].is_present(row))
     }
 
     /// Splits the rows into consecutive runs in which every field has a single column. Rows without any value
-    /// may be left out.
+    /// may be omitted.
     pub(crate) fn runs_of_one_type(&self) -> impl Iterator<Item = Rows> {
         let mut mixed = self.columns_by_name();
         mixed.retain(|columns| columns.len() > 1);

@@ -1,8 +1,9 @@
-//! The data model: what a point, series, field and batch are.
+//! The data model: points, series, fields and batches.
 //!
-//! A *point* is one line of line protocol: series key, timestamp, fields. Inside the engine a *row* is one
-//! timestamp's fields of one series. Names of measurements, tags and fields are bytes, not text: line
-//! protocol accepts any bytes.
+//! A *point* is one line of line protocol: a series key, a timestamp and fields. Inside the engine, a *row*
+//! holds the fields of one series at one timestamp, and a *shape* is a measurement plus the ordered list of
+//! fields that a row has. Measurement, tag and field names are byte strings, because line protocol does not
+//! require UTF-8.
 
 pub mod batch;
 pub mod coded;

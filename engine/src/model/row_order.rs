@@ -1,22 +1,22 @@
-//! The order of rows by time, found in one go: by merging runs, or by a sort, whichever is cheaper for how they came. For
-//! many rows see [`super::time_order`].
+//! Sorts rows by timestamp in a single call, by merging runs if they are nearly sorted and with a general
+//! sort otherwise. See [`super::time_order`] for an incremental sort of many rows.
 
 use std::ops::Range;
 
-/// Runs are merged as long as so many rows move per row; then a sort is cheaper.
+/// Budget of moves per row for merging runs. Beyond this, a general sort is cheaper.
 const MOVES_PER_ROW: usize = 8;
 
-/// Rows copied in one piece for what one move costs.
+/// Number of rows that can be bulk-copied for the cost of one move.
 const COPIED_PER_MOVE: usize = 8;
 
-/// The positions of `times` by time, those of equal times in order of arrival.
+/// Returns the indices of `times` sorted by timestamp. The sort is stable.
 pub(super) fn time_order(times: &[i64]) -> Vec<u32> {
     let mut order = Vec::with_capacity(times.len());
     order_piece(times, 0..times.len() as u32, &mut order, &mut Vec::new());
     order
 }
 
-/// Adds the positions of a piece of `times` by time; `later` is a buffer.
+/// Appends the indices in `range` to `order`, stably sorted by timestamp. `later` is a scratch buffer.
 pub(super) fn order_piece(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) {
     let start = order.len();
     if !order_runs(times, piece.clone(), order, later) {
@@ -26,9 +26,10 @@ pub(super) fn order_piece(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>
     }
 }
 
-/// The same for rows that came in runs of ascending times, each a little late: two clients beside each other, and pieces of
-/// two requests on their way to one core, leave rows so. Each run is merged with those before it that are later. False, and
-/// half done, when that takes too many moves.
+/// Like [`sort_range`], but optimized for slightly late ascending runs, as produced by concurrent clients or
+/// interleaved requests. Merges each run with the earlier rows that it overlaps.
+///
+/// Returns false, leaving `order` incomplete, if that takes too many moves.
 fn order_runs(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) -> bool {
     let time = |at: u32| times[at as usize];
     let Range { start: mut at, end: rows } = piece;
@@ -40,7 +41,7 @@ fn order_runs(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mu
         while end < rows && time(end - 1) <= time(end) {
             end += 1;
         }
-        // The rows before the run that belong behind its first one.
+        // Find the earlier rows that sort after the first row of this run.
         let place = start + place_after(&order[start..], |other| time(other) <= first);
         later.clear();
         later.extend_from_slice(&order[place..]);
@@ -49,7 +50,7 @@ fn order_runs(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mu
         while let [other, rest @ ..] = waiting
             && at < end
         {
-            // Of one time those that came first.
+            // Earlier arrivals win ties, which keeps the sort stable.
             if time(*other) <= time(at) {
                 order.push(*other);
                 waiting = rest;
@@ -69,7 +70,7 @@ fn order_runs(times: &[i64], piece: Range<u32>, order: &mut Vec<u32>, later: &mu
     true
 }
 
-/// How many of `ordered` are not after something, which are the first ones; looked for from the end in steps that double.
+/// Returns the partition point of `is_not_after`, using an exponential search from the end of `ordered`.
 pub(super) fn place_after<T: Copy>(ordered: &[T], is_not_after: impl Fn(T) -> bool) -> usize {
     let (mut high, mut step) = (ordered.len(), 1);
     while let Some(at) = high.checked_sub(step)
@@ -100,11 +101,15 @@ mod tests {
         let (early, middle, late) = (run(0..10), run(10..20), run(20..30));
         assert_eq!(merged(&[middle.clone(), late.clone(), early.clone()]), positions(&[20..30, 0..20]));
         assert_eq!(merged(&[early, late.clone(), middle.clone()]), positions(&[0..10, 20..30, 10..20]));
-        assert_eq!(merged(&[late, run(0..11), middle.clone()]), positions(&[10..31, 0..10]), "20 after 20");
+        assert_eq!(
+            merged(&[late, run(0..11), middle.clone()]),
+            positions(&[10..31, 0..10]),
+            "a run continues across the input boundary"
+        );
         assert_eq!(
             merged(&[middle, run(0..11)]),
             positions(&[10..20, 0..1, 20..21, 1..10]),
-            "the first 10 first"
+            "equal timestamps keep their arrival order"
         );
         let interleaved: Vec<i64> = (0..40).step_by(2).chain((1..40).step_by(2)).collect();
         let alternating = (0..20).flat_map(|at| [at, at + 20]).collect();
@@ -120,7 +125,6 @@ mod tests {
     }
 
     proptest! {
-        /// Whichever way is taken, it is that of a stable sort.
         #[test]
         fn every_way_to_order_rows_is_that_of_a_stable_sort(
             runs in prop::collection::vec((0i64..60, 1i64..20), 1..20),

@@ -1,8 +1,9 @@
-//! Rows of one series as columns, and how rows of several sources become one.
+//! The rows of one series in columnar form, and the merging of rows from several sources.
 //!
-//! The rule of the whole engine, in one place: rows of one timestamp are one row; of each field the value that came
-//! last stays; a field absent in the later row keeps the earlier value. Where rows carry versions these decide what counts
-//! as last: see versions.rs. The rule holds across types: see mixed_types.rs.
+//! The whole engine follows one merge rule. Rows with the same timestamp become one row, and the last value
+//! written to each field wins. A field that is absent from the later row keeps its earlier value. If rows
+//! carry versions, the versions determine which value is last (see versions.rs). The rule also applies across
+//! field types (see mixed_types.rs).
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -19,7 +20,7 @@ pub struct Field {
     pub field_type: FieldType,
 }
 
-/// Rows of ONE series: `columns[i]` holds the values of `fields[i]`, one slot per timestamp.
+/// Rows of a single series. `columns[i]` holds the values of `fields[i]`, with one slot per timestamp.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Rows {
     pub times: Vec<i64>,
@@ -27,10 +28,10 @@ pub struct Rows {
     pub columns: Vec<Column>,
 }
 
-/// Fields up to which a look-up walks them all.
+/// Maximum number of fields for which a lookup uses a linear search.
 pub(super) const WALKED_MAX: usize = 16;
 
-/// Finds fields by their names: a measurement may have thousands.
+/// Looks up fields by name. Uses a hash map if there are many, because a measurement may have thousands.
 pub enum FieldFinder<'a> {
     Few(&'a [Field]),
     Many(HashMap<&'a [u8], usize>),
@@ -44,7 +45,8 @@ impl<'a> FieldFinder<'a> {
         Self::Many(fields.iter().enumerate().map(|(at, field)| (field.name.as_slice(), at)).collect())
     }
 
-    /// Returns the position of a column of this name: any of them, if the field has several types.
+    /// Returns the position of a column with this name. If the field has several types, any of its columns
+    /// may be returned.
     pub fn position(&self, name: &[u8]) -> Option<usize> {
         match self {
             Self::Few(fields) => fields.iter().position(|field| field.name == name),
@@ -62,7 +64,7 @@ impl Rows {
         self.times.is_empty()
     }
 
-    /// Memory of the values, in bytes.
+    /// Returns the size of the timestamps and columns in bytes.
     pub fn bytes(&self) -> usize {
         8 * self.len() + self.columns.iter().map(Column::bytes).sum::<usize>()
     }
@@ -72,7 +74,7 @@ impl Rows {
         self.fields.iter().position(|known| known == field)
     }
 
-    /// For many look-ups by name.
+    /// Returns an index for repeated lookups by name.
     pub fn finder(&self) -> FieldFinder<'_> {
         FieldFinder::new(&self.fields)
     }
@@ -95,18 +97,18 @@ impl Rows {
         }
     }
 
-    /// Whether times are strictly increasing: what TSM files and scans need.
+    /// Returns whether the timestamps are strictly increasing, as TSM files and scans require.
     pub fn is_in_order(&self) -> bool {
         self.times.windows(2).all(|pair| pair[0] < pair[1])
     }
 
-    /// Keeps the first rows.
+    /// Keeps only the first `rows` rows.
     pub(crate) fn truncate(&mut self, rows: usize) {
         self.times.truncate(rows);
         self.columns.iter_mut().for_each(|column| column.truncate(rows));
     }
 
-    /// Brings rows given in order of arrival to strictly increasing times, merging those of one timestamp.
+    /// Sorts the rows by timestamp and merges rows with equal timestamps. The input must be in arrival order.
     pub fn bring_to_order(&mut self) {
         if self.is_in_order() {
             return;
@@ -148,8 +150,8 @@ impl Rows {
         ends.iter().map(last_of).collect()
     }
 
-    /// Appends the rows at these positions of `from`, which has the same fields in the same order; versions of fields may
-    /// have come behind them.
+    /// Appends the rows of `from` at the given positions. `self` must have the same fields in the same order,
+    /// optionally followed by extra version columns.
     pub(crate) fn append_picked(&mut self, from: &Rows, picked: &[u32]) {
         for (column, from) in self.columns.iter_mut().zip(&from.columns) {
             column.append(&from.picked(picked));
@@ -158,8 +160,8 @@ impl Rows {
         self.times.extend(picked.iter().map(|&at| from.times[at as usize]));
     }
 
-    /// Merges rows of one timestamp from row `start` on, where rows of one stand side by side. What it costs depends on
-    /// the rows from there on alone.
+    /// Merges adjacent rows with equal timestamps, beginning at row `start`. The cost is independent of the
+    /// number of earlier rows.
     pub(crate) fn merge_from(&mut self, start: usize) {
         if self.times[start..].windows(2).all(|pair| pair[0] < pair[1]) {
             return;
@@ -169,7 +171,7 @@ impl Rows {
         self.times.truncate(start);
         self.columns.iter_mut().for_each(|column| column.truncate(start));
         if merged.fields != self.fields {
-            // Versions of fields have come or gone.
+            // Merging added or removed version columns.
             return self.append(&merged);
         }
         self.times.extend_from_slice(&merged.times);
@@ -179,14 +181,14 @@ impl Rows {
         }
     }
 
-    /// Row `at` becomes the former row `order[at]`. Rows mostly come nearly in order, so only the stretches that are not
-    /// are moved.
+    /// Moves row `order[i]` to position `i`. Rows are usually nearly sorted, so only the unsorted ranges are
+    /// touched.
     fn permute(&mut self, order: &[u32]) {
         let mut stretches = Vec::new();
         let (mut start, mut highest) = (0, 0);
         for (at, &from) in order.iter().enumerate() {
             highest = highest.max(from as usize);
-            // All rows up to here came from rows up to here.
+            // `order[..=at]` is a permutation of `0..=at`, so a range ends here.
             if highest == at {
                 if start < at {
                     stretches.push(Stretch::new(start, &order[start..=at]));
@@ -200,7 +202,7 @@ impl Rows {
         }
     }
 
-    /// Keeps the rows whose timestamps lie in `range`; the rows must be in order.
+    /// Keeps only the rows within `range`. The rows must be sorted.
     pub fn cut_to(&mut self, range: TimeRange) {
         let start = self.times.partition_point(|&time| time < range.start);
         let end = self.times.partition_point(|&time| time < range.end).max(start);
@@ -213,7 +215,7 @@ impl Rows {
         }
     }
 
-    /// Rows `start..end`.
+    /// Returns a copy of rows `start..end`.
     pub fn part(&self, start: usize, end: usize) -> Rows {
         Rows {
             times: self.times[start..end].to_vec(),
@@ -222,7 +224,7 @@ impl Rows {
         }
     }
 
-    /// Takes out the rows whose timestamps lie in `range`; the rows must be in order.
+    /// Removes the rows within `range`. The rows must be sorted.
     pub fn remove(&mut self, range: TimeRange) {
         let start = self.times.partition_point(|&time| time < range.start);
         let end = self.times.partition_point(|&time| time < range.end).max(start);
@@ -268,14 +270,14 @@ impl Rows {
 }
 
 impl Column {
-    /// A column of `rows` absent values, made in one go.
+    /// Creates a column of `rows` absent values.
     pub fn absent_rows(field_type: FieldType, rows: usize) -> Self {
         let mut column = Self::empty(field_type);
         column.append_absent(rows);
         column
     }
 
-    /// Makes room for so many rows more.
+    /// Reserves capacity for `rows` more rows.
     pub(crate) fn reserve(&mut self, rows: usize) {
         match &mut self.data {
             ColumnData::Float(values) => values.reserve(rows),
@@ -318,7 +320,7 @@ impl Column {
                 values.bytes.extend_from_slice(&more.bytes);
                 values.ends.extend(more.ends.iter().map(|end| base + end));
             }
-            _ => panic!("BUG: a column was appended to one of another type"),
+            _ => panic!("BUG: appended a column of a different type"),
         }
         match (&mut self.present, &later.present) {
             (None, None) => {}
@@ -331,7 +333,7 @@ impl Column {
         }
     }
 
-    /// Where every row has a value there is no bitmap: the rows without one may have been merged away.
+    /// Drops the presence bitmap if every row has a value, which can happen after a merge.
     pub(crate) fn forget_presence_of_all(&mut self) {
         if self.present.as_ref().is_some_and(|bits| bits.count() == bits.len) {
             self.present = None;
@@ -358,7 +360,7 @@ impl Column {
         }
     }
 
-    /// Rows `start..end`.
+    /// Returns a copy of rows `start..end`.
     pub fn slice(&self, start: usize, end: usize) -> Self {
         let data = match &self.data {
             ColumnData::Float(values) => ColumnData::Float(values[start..end].to_vec()),
@@ -425,10 +427,10 @@ impl Column {
     }
 }
 
-/// Rows that change places among themselves.
+/// A permutation of a contiguous range of rows.
 struct Stretch {
     start: usize,
-    /// The rows they come from, one piece after the other.
+    /// The source ranges, in output order.
     pieces: Vec<Range<usize>>,
 }
 
@@ -444,7 +446,7 @@ impl Stretch {
     }
 }
 
-/// Brings the values of each stretch into its order.
+/// Applies each permutation to `values`.
 fn move_in<T: Copy>(values: &mut [T], stretches: &[Stretch]) {
     let mut moved = Vec::new();
     for stretch in stretches {
@@ -495,7 +497,7 @@ mod tests {
         model
     }
 
-    /// Rows of all times from 0 on, in an order made of `times`; two columns, one of them with gaps.
+    /// Builds rows with the given timestamps and three columns, two of which have absent values.
     fn rows_at(times: &[i64]) -> Rows {
         let mut rows = Rows { times: times.to_vec(), ..Rows::default() };
         for (name, field_type) in [(b"i", FieldType::Integer), (b"s", FieldType::String)] {
@@ -517,7 +519,7 @@ mod tests {
     }
 
     proptest! {
-        /// Rows of different times come to the same whether few of them are a little late or all of them anywhere.
+        /// Covers both slightly late rows and fully shuffled rows.
         #[test]
         fn rows_of_different_times_in_any_order_equal_those_given_in_order(
             late in prop::collection::vec((0usize..200, 1usize..9), 0..20),
@@ -542,11 +544,14 @@ mod tests {
     }
 
     proptest! {
-        /// Several sources appended in order of age and brought to order equal a map written row by row.
+        /// Appending sources from oldest to newest and sorting them matches a map written row by row.
         #[test]
         fn merged_rows_equal_a_map(
             sources in prop::collection::vec(
-                prop::collection::vec((0i64..30, prop::collection::vec((0usize..5, any::<u8>()), 1..4)), 0..20),
+                prop::collection::vec(
+                    (0i64..30, prop::collection::vec((0usize..5, any::<u8>()), 1..4)),
+                    0..20,
+                ),
                 1..4,
             ),
             cut in (0i64..30, 0i64..30),

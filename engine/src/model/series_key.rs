@@ -1,37 +1,37 @@
-//! Canonical series keys and THE hash; both are formats.
+//! Canonical series keys and the series hash. Both are part of the storage format.
 //!
-//! A series key is `escaped(measurement)` followed by `,escaped(key)=escaped(value)` for each tag, tags sorted
-//! bytewise by escaped key: the bytes a client sends, brought to order. In a measurement `,` and space are escaped by a
-//! backslash; in tag keys and values `,`, `=` and space are. Other backslashes are literal.
+//! A series key is `escaped(measurement)` followed by `,escaped(key)=escaped(value)` for each tag. This is
+//! the line protocol form with the tags sorted bytewise by escaped key. A backslash escapes `,` and space in
+//! a measurement, and `,`, `=` and space in tag keys and values. Other backslashes are literal.
 //!
-//! The hash decides the shard of a series for ever: XXH3-64 with seed 0 over the canonical bytes.
+//! The hash, XXH3-64 with seed 0 over the canonical key, permanently determines the shard of a series.
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// The placement hash of canonical key bytes. Frozen: shards on disk depend on it.
+/// Returns the placement hash of a canonical key. It must never change, because existing shards depend on it.
 #[inline]
 pub fn hash(key: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key)
 }
 
-/// The measurement part of canonical key bytes, still escaped.
+/// Returns the measurement part of a canonical key, still escaped.
 pub fn measurement_escaped(key: &[u8]) -> &[u8] {
     let end = unescaped_position(key, b',').unwrap_or(key.len());
     &key[..end]
 }
 
-/// The measurement's name.
+/// Returns the unescaped measurement name of a canonical key.
 pub fn measurement(key: &[u8]) -> Cow<'_, [u8]> {
     unescape_measurement(measurement_escaped(key))
 }
 
-/// The tags of canonical key bytes in order, names and values unescaped.
+/// Iterates over the unescaped tag names and values of a canonical key, in key order.
 pub fn tags(key: &[u8]) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
     tags_behind(key, measurement_escaped(key).len())
 }
 
-/// As [`tags`], of a key whose measurement is known to end at `at`.
+/// Like [`tags`], for a key whose measurement is known to end at offset `at`.
 pub fn tags_behind(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
     let tags = TagsEscaped::new(key, at);
     let is_plain = tags.is_plain;
@@ -39,20 +39,20 @@ pub fn tags_behind(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>
     tags.map(move |(name, value)| (unescaped(name), unescaped(value)))
 }
 
-/// The tags of canonical key bytes in order, as they stand.
+/// Iterates over the tag names and values of a canonical key without unescaping them.
 pub fn tags_escaped(key: &[u8]) -> TagsEscaped<'_> {
     TagsEscaped::new(key, measurement_escaped(key).len())
 }
 
-/// The value of one tag, unescaped; `None` when the series does not have it.
+/// Returns the unescaped value of a tag, or `None` if the series does not have it.
 pub fn tag_value<'a>(key: &'a [u8], name: &[u8]) -> Option<Cow<'a, [u8]>> {
     tags(key).find(|(tag, _)| tag.as_ref() == name).map(|(_, value)| value)
 }
 
-/// See [`tags_escaped`].
+/// The iterator returned by [`tags_escaped`].
 pub struct TagsEscaped<'a> {
     rest: &'a [u8],
-    /// There is no backslash in it.
+    /// Whether the tags contain no backslash.
     is_plain: bool,
 }
 
@@ -86,8 +86,8 @@ impl<'a> Iterator for TagsEscaped<'a> {
     }
 }
 
-/// Where `byte` first stands without a backslash before it. Names and values are short: a plain loop beats a search
-/// that first has to be set up.
+/// Returns the first position of `byte` that is not preceded by a backslash. Names and values are short, so a
+/// plain loop is faster than a search that needs setup.
 #[inline]
 fn unescaped_position(bytes: &[u8], byte: u8) -> Option<usize> {
     let mut before = 0;
@@ -114,12 +114,12 @@ fn unescape<'a>(bytes: &'a [u8], special: &[u8]) -> Cow<'a, [u8]> {
     Cow::Owned(out)
 }
 
-/// A measurement's name from its escaped form.
+/// Unescapes a measurement name.
 pub fn unescape_measurement(bytes: &[u8]) -> Cow<'_, [u8]> {
     unescape(bytes, b", ")
 }
 
-/// A tag key, tag value or field key from its escaped form.
+/// Unescapes a tag key, tag value or field key.
 pub fn unescape_tag(bytes: &[u8]) -> Cow<'_, [u8]> {
     unescape(bytes, b", =")
 }
@@ -143,12 +143,13 @@ pub fn escape_tag_into(out: &mut Vec<u8>, bytes: &[u8]) {
     escape_into(out, bytes, b", =");
 }
 
-/// Canonical key bytes, owned.
+/// An owned canonical series key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SeriesKey(pub Vec<u8>);
 
 impl SeriesKey {
-    /// Builds the canonical bytes from unescaped names; tags with an empty value are left out, as everywhere.
+    /// Builds a canonical key from unescaped names. Tags with an empty value are omitted, as in the rest of
+    /// the system.
     pub fn build(measurement: &[u8], tags: &[(&[u8], &[u8])]) -> Self {
         let mut sorted: Vec<(Vec<u8>, &[u8])> = tags
             .iter()
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(tag_value(&key.0, b"c"), None);
     }
 
-    /// The hash is a stored format: these values may never change.
+    /// The hash is part of the storage format, so these values must never change.
     #[test]
     fn the_hash_is_frozen() {
         assert_eq!(hash(b""), 0x2d06_8005_38d3_94c2);

@@ -1,35 +1,35 @@
-//! Tags that are looked for in the keys of many series: each key is walked once, however many they are.
+//! Extracts a fixed set of tags from many series keys, scanning each key only once.
 
 use std::borrow::Cow;
 
 use super::series_key::tags;
 
-/// See the head of this file.
+/// A set of tag names to look up, each with an output position.
 #[derive(Debug, Clone, Default)]
 pub struct TagNames {
-    /// Ascending, each with its place among those given.
+    /// Each name and its output position, sorted by name.
     names: Vec<(Vec<u8>, usize)>,
 }
 
 impl TagNames {
-    /// One name may be given several times.
+    /// Assigns output positions in iteration order. Names may repeat.
     pub fn new<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> Self {
         Self::at(names.into_iter().enumerate().map(|(at, name)| (name.to_vec(), at)))
     }
 
-    /// Names with places of their own.
+    /// Creates the set from names with explicit output positions.
     pub fn at(names: impl Iterator<Item = (Vec<u8>, usize)>) -> Self {
         let mut names: Vec<(Vec<u8>, usize)> = names.collect();
         names.sort_unstable();
         Self { names }
     }
 
-    /// Calls `found` with the place and the value of each tag that the series has.
+    /// Calls `found` with the output position and value of each requested tag that the series has.
     pub fn each<'k>(&self, key: &'k [u8], mut found: impl FnMut(usize, &Cow<'k, [u8]>)) {
         if self.names.is_empty() {
             return;
         }
-        // Both are in order, but for names with escapes.
+        // The names and the key's tags have the same order, except for names that contain escapes.
         let (mut near, mut left) = (0, self.names.len());
         for (name, value) in tags(key) {
             if self.names.get(near).is_none_or(|(wanted, _)| *wanted != name.as_ref()) {
@@ -45,7 +45,7 @@ impl TagNames {
         }
     }
 
-    /// The values in the order of the names given; empty where the series lacks the tag.
+    /// Returns the tag values by output position. A missing tag has an empty value.
     pub fn values(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let mut values = vec![Vec::new(); self.names.len()];
         self.each(key, |at, value| values[at].extend_from_slice(value));

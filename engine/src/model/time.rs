@@ -1,8 +1,8 @@
-//! Timestamps in nanoseconds since 1970-01-01T00:00:00Z, half-open ranges, windows.
+//! Timestamps (nanoseconds since the Unix epoch), half-open time ranges and `GROUP BY` windows.
 
-/// The least timestamp a point may carry.
+/// The minimum valid timestamp of a point.
 pub const TIME_MIN: i64 = i64::MIN + 2;
-/// The greatest timestamp a point may carry. One less than `i64::MAX`, so that a half-open range can hold it.
+/// The maximum valid timestamp of a point. It is below `i64::MAX` so that a half-open range can include it.
 pub const TIME_MAX: i64 = i64::MAX - 1;
 
 /// `[start, end)` in nanoseconds.
@@ -44,7 +44,7 @@ pub struct Window {
 }
 
 impl Window {
-    /// The start of the window that holds `timestamp`, saturating at the limits of time.
+    /// Returns the start of the window that contains `timestamp`, saturating at `i64::MIN`.
     pub fn start_of(&self, timestamp: i64) -> i64 {
         let shifted = timestamp as i128 - self.offset as i128;
         let start = shifted.div_euclid(self.every as i128) * self.every as i128 + self.offset as i128;

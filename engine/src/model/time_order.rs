@@ -1,42 +1,43 @@
-//! The order of many rows by time, found in steps: who wants it can give way in between.
+//! An incremental merge sort of rows by timestamp. The caller can yield between steps.
 //!
-//! 1. Pieces of [`ROWS_OF_A_PIECE`] rows are brought to order each by itself.
-//! 2. Neighbours are merged until one is left. Only where their times overlap are rows touched, so that what came nearly
-//!    in order costs little more than a look at each piece.
+//! 1. Runs of [`INITIAL_RUN_ROWS`] rows are sorted individually.
+//! 2. Adjacent runs are merged until one remains. A merge only touches the rows where the runs overlap in
+//!    time, so nearly sorted input is cheap.
 //!
-//! Rows of one time stay in the order of arrival throughout. The times must be the same at every step, up to
-//! [`TimeOrder::clear`]; dropping it half way leaves nothing behind.
+//! The sort is stable. The caller must pass the same timestamps to every step until it calls
+//! [`IncrementalSort::clear`]. The sort can be dropped at any point.
 
 use super::row_order::order_piece;
 
-/// Rows ordered in one step, and those merged or copied: a quarter of a millisecond at most.
+/// Rows sorted per step, and rows merged or copied per step. Either takes at most 0.25 ms.
 const ROWS_OF_A_PIECE: usize = 4_096;
 const ROWS_MERGED_IN_A_STEP: usize = 16_384;
 
-/// Nanoseconds, about, that a row in random order takes in its piece, and in each merge.
+/// Estimated nanoseconds per row of random input for the initial sort and for each merge pass.
 const PIECE_NS: usize = 50;
 const MERGE_NS: usize = 12;
 
-/// See the head of this file. One per series whose rows are brought to order.
+/// The state of an incremental sort of one series' rows.
 #[derive(Debug, Default)]
 pub(crate) struct TimeOrder {
-    /// Positions of rows, by time within each of the neighbouring pieces of `width` rows; the last one may be shorter.
+    /// Row positions, sorted by timestamp within each run of `width` rows. The last run may be shorter.
     positions: Vec<u32>,
     width: usize,
-    /// Where the pieces begin that are merged next.
+    /// Start of the next pair of runs to merge.
     at: usize,
     merging: Option<Merging>,
-    /// The earlier one of the pieces being merged, as far as the other overlaps it; before that a buffer.
+    /// A copy of the overlapping part of the earlier run being merged. Also used as scratch space by the
+    /// initial sort.
     earlier: Vec<u32>,
 }
 
-/// Two neighbouring pieces, cut to where they overlap: `start..middle` and `middle..end`.
+/// A merge in progress of two adjacent runs, trimmed to their overlap: `start..middle` and `middle..end`.
 #[derive(Debug)]
 struct Merging {
     start: usize,
     middle: usize,
     end: usize,
-    /// Rows taken from either.
+    /// Rows consumed from each run.
     taken_earlier: usize,
     taken_later: usize,
 }
@@ -48,22 +49,23 @@ impl TimeOrder {
         (self.width, self.at, self.merging) = (0, 0, None);
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the memory in use, in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<u32>() * (self.positions.capacity() + self.earlier.capacity())
     }
 
-    /// Whether it orders so many rows.
+    /// Returns whether the sort of `rows` rows is complete.
     pub fn is_whole(&self, rows: usize) -> bool {
         self.positions.len() == rows && self.width >= rows
     }
 
-    /// The rows' positions by time, once it [`is_whole`](Self::is_whole).
+    /// Returns the row positions in timestamp order. Valid once [`is_complete`](Self::is_complete) returns
+    /// true.
     pub fn positions(&self) -> &[u32] {
         &self.positions
     }
 
-    /// Goes on for a while: the nanoseconds, about, that it took.
+    /// Performs one bounded step and returns its estimated cost in nanoseconds.
     pub fn step(&mut self, times: &[i64]) -> u64 {
         let work = if self.positions.len() < times.len() {
             self.order_piece(times)
@@ -78,7 +80,7 @@ impl TimeOrder {
 
     fn order_piece(&mut self, times: &[i64]) -> usize {
         let start = self.positions.len();
-        // Growing later would move all of them in one step.
+        // Reserve everything now, because a later reallocation would copy all positions in one step.
         self.positions.reserve(times.len() - start);
         let end = times.len().min(start + ROWS_OF_A_PIECE);
         order_piece(times, start as u32..end as u32, &mut self.positions, &mut self.earlier);
@@ -105,7 +107,8 @@ impl TimeOrder {
         }
     }
 
-    /// Merges into the place of the earlier piece, which is copied away first.
+    /// Performs one step of a merge. The earlier run is first copied out, and then both runs are merged into
+    /// its space.
     fn merge(&mut self, times: &[i64], mut merging: Merging) -> usize {
         let Merging { start, middle, end, .. } = merging;
         let copied = start + self.earlier.len();
@@ -121,7 +124,7 @@ impl TimeOrder {
         let (from, left_end) = (left + merging.taken_later, self.earlier.len());
         let until = (from + ROWS_MERGED_IN_A_STEP).min(end - start);
         let mut rows = from;
-        // What is left of the later piece at the end stands where it belongs.
+        // Once the earlier run is exhausted, the rest of the later run is already in place.
         while rows < until && left < left_end {
             let mut next = self.earlier[left];
             if right < end && time(self.positions[right]) < time(next) {
@@ -143,10 +146,10 @@ impl TimeOrder {
 mod tests {
     use super::*;
 
-    /// Orders the rows; steps it took, and the most work of one.
+    /// Sorts and verifies the rows. Returns the number of steps and the cost of the most expensive one.
     fn check(times: &[i64]) -> (usize, u64) {
         let (mut order, mut steps, mut work_max) = (TimeOrder::default(), 0, 0);
-        // The second time from the middle of the first.
+        // Abandon a first sort halfway, to check that `clear` resets everything.
         for _ in 0..steps_of(times) / 2 {
             order.step(times);
         }
@@ -157,7 +160,7 @@ mod tests {
         }
         let mut expected: Vec<u32> = (0..times.len() as u32).collect();
         expected.sort_by_key(|at| times[*at as usize]);
-        assert!(order.positions() == expected, "it is that of a stable sort");
+        assert!(order.positions() == expected, "order differs from a stable sort");
         (steps, work_max)
     }
 
@@ -166,7 +169,7 @@ mod tests {
         (0..).take_while(|_| !order.is_whole(times.len()) && order.step(times) < u64::MAX).count()
     }
 
-    /// Times below `span`, in no order.
+    /// Returns pseudorandom timestamps below `span`.
     fn anywhere(rows: usize, span: u64) -> Vec<i64> {
         let mut state = 1_u64;
         let mut next = || {
@@ -181,7 +184,7 @@ mod tests {
         for rows in [1, 2, ROWS_OF_A_PIECE, ROWS_OF_A_PIECE + 1, 100_000, 9 * ROWS_OF_A_PIECE] {
             for span in [3, 1_000, 1 << 30] {
                 let (_, work_max) = check(&anywhere(rows, span));
-                assert!(work_max <= 250_000, "of {rows} rows below {span}: {work_max} ns");
+                assert!(work_max <= 250_000, "{rows} rows below {span}: a step took {work_max} ns");
             }
         }
         check(&(0..50_000).rev().collect::<Vec<_>>());
@@ -201,7 +204,7 @@ mod tests {
         while !order.is_whole(times.len()) {
             work += order.step(&times);
         }
-        assert!(work <= (pieces * 10 * (MERGE_NS + 1)) as u64, "{work} ns for {pieces} pieces");
+        assert!(work <= (pieces * 10 * (MERGE_NS + 1)) as u64, "{work} ns for {pieces} runs");
         check(&times);
     }
 }

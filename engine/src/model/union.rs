@@ -1,5 +1,7 @@
-//! Rows of several sources that become one, piece by piece: where one has many rows and another many fields, all of both
-//! together would mostly be cells without a value.
+//! Splits the inputs of a merge into time ranges of bounded size.
+//!
+//! If one source has many rows and another has many fields, merging them all at once would produce mostly
+//! empty cells.
 
 use std::collections::HashSet;
 
@@ -7,8 +9,9 @@ use super::rows::Rows;
 use super::time::TimeRange;
 use crate::limits::rows_max;
 
-/// Splits `sources`, each in time order, by time: the rows of each part, one source after the other, take no more than
-/// [`CELLS_MAX`](crate::limits::CELLS_MAX) cells together, or are of one time. Rows without any value may be left out.
+/// Splits sorted `sources` by time. When concatenated, the rows of each part take at most
+/// [`CELLS_MAX`](crate::limits::CELLS_MAX) cells, unless they all have the same timestamp. Rows without any
+/// value may be omitted.
 pub(crate) fn in_parts(sources: Vec<Rows>) -> Vec<Vec<Rows>> {
     let (mut parts, mut left) = (Vec::new(), vec![sources]);
     while let Some(sources) = left.pop() {
@@ -23,7 +26,8 @@ pub(crate) fn in_parts(sources: Vec<Rows>) -> Vec<Vec<Rows>> {
     parts
 }
 
-/// A time that has rows on both sides, if they are too many together.
+/// Returns a timestamp with rows on both sides of it, or `None` if the sources are small enough or cannot be
+/// split.
 fn middle_of(sources: &[Rows]) -> Option<i64> {
     let rows: usize = sources.iter().map(Rows::len).sum();
     if rows <= rows_max(width_of(sources, rows)) {
@@ -33,11 +37,11 @@ fn middle_of(sources: &[Rows]) -> Option<i64> {
     let last = sources.iter().filter_map(|rows| rows.times.last()).max()?;
     let longest = sources.iter().max_by_key(|rows| rows.len())?;
     let middle = longest.times[longest.len() / 2];
-    // All may be before it but those of one time.
+    // If the median is also the first timestamp, split just after it so that both sides have rows.
     (first < last).then(|| if middle > *first { middle } else { first + 1 })
 }
 
-/// Fields of all sources together; more may be said where there is room for more.
+/// Returns the number of distinct fields in all sources. May overestimate if the rows fit regardless.
 fn width_of(sources: &[Rows], rows: usize) -> usize {
     let width: usize = sources.iter().map(|rows| rows.fields.len()).sum();
     if rows <= rows_max(width) {
@@ -49,7 +53,7 @@ fn width_of(sources: &[Rows], rows: usize) -> usize {
     }
 }
 
-/// The rows before `middle` and the others, without fields that have no value there.
+/// Splits the rows into those before `middle` and the rest, dropping fields that have no value in a part.
 fn split(sources: Vec<Rows>, middle: i64) -> (Vec<Rows>, Vec<Rows>) {
     let (mut earlier, mut later) = (Vec::new(), Vec::new());
     for rows in sources {

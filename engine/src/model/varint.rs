@@ -1,5 +1,5 @@
-//! Numbers of as many bytes as they need: seven bits each, the least first, the top bit set in all but the last. Signed ones
-//! are folded first, so that small ones stay short (zigzag, as in Protocol Buffers).
+//! LEB128 variable-length integers. Signed values are zigzag-encoded first, as in Protocol Buffers, so small
+//! negative numbers stay short.
 
 #[inline]
 pub fn zigzag(value: i64) -> u64 {
@@ -20,21 +20,21 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Bytes of a varint.
+/// Returns the encoded length of a varint.
 #[inline]
 fn varint_length(value: u64) -> usize {
-    // A seventh of the bits, rounded up.
+    // Computes `bits.div_ceil(7)` without dividing by 7.
     let bits = u64::BITS - (value | 1).leading_zeros();
     (9 * bits as usize + 64) / 64
 }
 
-/// Bytes of varints one after another.
+/// Returns the total encoded length of several varints.
 #[inline(always)]
 pub fn varints_length<const N: usize>(values: [u64; N]) -> usize {
     if are_small(&values) { N } else { values.iter().map(|&value| varint_length(value)).sum() }
 }
 
-/// Mostly all of a few numbers are: one look at them, instead of one at each.
+/// Returns whether every value fits in one byte. This is the common case and takes a single comparison.
 #[inline(always)]
 fn are_small<const N: usize>(values: &[u64; N]) -> bool {
     let mut all = 0;
@@ -44,7 +44,7 @@ fn are_small<const N: usize>(values: &[u64; N]) -> bool {
     all < 0x80
 }
 
-/// Writes a varint at `length` of a buffer that has room for it, and moves `length` on.
+/// Writes a varint at offset `length` and advances `length`. `out` must be large enough.
 #[inline]
 fn write_varint(out: &mut [u8], length: &mut usize, mut value: u64) {
     while value >= 0x80 {
@@ -56,11 +56,11 @@ fn write_varint(out: &mut [u8], length: &mut usize, mut value: u64) {
     *length += 1;
 }
 
-/// Writes varints one after another, as [`write_varint`] does.
+/// Calls [`write_varint`] for each value, with a fast path for one-byte values.
 #[inline(always)]
 pub fn write_varints<const N: usize>(out: &mut [u8], length: &mut usize, values: [u64; N]) {
     if are_small(&values) {
-        let out = out[*length..].first_chunk_mut::<N>().expect("BUG: no room for varints");
+        let out = out[*length..].first_chunk_mut::<N>().expect("BUG: buffer is too small for the varints");
         for (byte, value) in out.iter_mut().zip(values) {
             *byte = value as u8;
         }
@@ -70,11 +70,12 @@ pub fn write_varints<const N: usize>(out: &mut [u8], length: &mut usize, values:
     }
 }
 
-/// Takes a varint off the front; `None`, and nothing is taken, where the bytes end within it or it has more than 64 bits.
+/// Decodes a varint and advances `bytes`. Returns `None`, without advancing, if it is truncated or exceeds 64
+/// bits.
 #[inline(always)]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     if let [first, second, ..] = **bytes {
-        // Small numbers have one byte or two, in an order that no processor guesses: no branch tells them apart.
+        // One- and two-byte varints alternate unpredictably, so decode both without a branch.
         let is_long = first >> 7;
         if is_long & (second >> 7) == 0 {
             let more = (u64::from(second) << 7) * u64::from(is_long);
@@ -85,8 +86,8 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     take_any_varint(bytes)
 }
 
-/// Takes varints off the front, one after another, as [`take_varint`] does. `None` where one cannot be taken; those before it
-/// are gone then.
+/// Decodes `N` varints and advances `bytes`. Returns `None` if one is invalid, in which case the preceding
+/// ones have been consumed.
 #[inline(always)]
 pub fn take_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
     let mut values = [0; N];
@@ -113,7 +114,7 @@ fn take_any_varint(bytes: &mut &[u8]) -> Option<u64> {
         if ends != 0 {
             let last_bit = ends.trailing_zeros();
             let sevens = word & (u64::MAX >> (63 - last_bit)) & 0x7f7f_7f7f_7f7f_7f7f;
-            // Neighbours come together: groups of 7 bits, of 14, of 28.
+            // Compact the 7-bit groups pairwise into 14, 28 and finally 56 bits.
             let pairs = sevens & 0x007f_007f_007f_007f | (sevens & 0x7f00_7f00_7f00_7f00) >> 1;
             let fours = pairs & 0x0000_3fff_0000_3fff | (pairs & 0x3fff_0000_3fff_0000) >> 2;
             *bytes = &bytes[last_bit as usize / 8 + 1..];
@@ -149,9 +150,11 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever their lengths: all lengths are as likely.
+        /// The shift makes all encoded lengths equally likely.
         #[test]
-        fn varints_come_back_one_after_another(values in prop::collection::vec((any::<i64>(), 0..64u32), 1..20)) {
+        fn varint_sequences_round_trip(
+            values in prop::collection::vec((any::<i64>(), 0..64u32), 1..20),
+        ) {
             let values: Vec<i64> = values.into_iter().map(|(value, shift)| value >> shift).collect();
             let (mut out, mut written, mut length) = (Vec::new(), [0; 200], 0);
             for &value in &values {
@@ -166,7 +169,7 @@ mod tests {
             prop_assert!(rest.is_empty());
         }
 
-        /// Several at once are the same as one by one, small or not; so is what is taken of any bytes.
+        /// Covers small values, large values and arbitrary input bytes.
         #[test]
         fn varints_together_are_those_one_by_one(
             values: [(u64, u8); 3],
@@ -189,7 +192,7 @@ mod tests {
             }
         }
 
-        /// Short numbers take a way of their own; it tells the same of any bytes, and takes nothing of those it refuses.
+        /// Both paths must return the same result and consume the same bytes, even for invalid input.
         #[test]
         fn both_ways_to_read_a_varint_agree(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
             let (mut one, mut other) = (bytes.as_slice(), bytes.as_slice());

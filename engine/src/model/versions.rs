@@ -1,15 +1,17 @@
-//! Versions: which of several writes of a point wins where copies of a shard may get the same batches in different orders.
+//! Versions resolve conflicting writes of a point, because replicas may receive batches in different orders.
 //!
-//! The greater one does, field by field. Rows that may still meet another write of their point carry versions as columns beside
-//! those of their fields, so that all that moves, cuts or stores rows takes them along; names that no client can write tell
-//! them apart, since a line ends with the first byte of them:
+//! The higher version wins, field by field. Rows that may still conflict with another write store their
+//! versions in extra columns, so any code that moves, slices or stores rows preserves them. The names of
+//! these columns start with a newline, which line protocol cannot produce:
 //!
-//!     "\n"          of the row: the greatest version that it was made of; without a value it is older than any
-//!     "\n" + field  of a value that another batch brought than the row's newest; empty: older than any
+//! ```text
+//! "\n"          row version: the highest version merged into the row; absent means oldest
+//! "\n" + field  version of a value, if it differs from the row version; empty means oldest
+//! ```
 //!
-//! Each is 16 bytes, clock and node, big endian: the greater bytes are the greater version. Values without one are older than
-//! those with one, unless their file says more ([`Rows::count_as`]); among themselves, and of equal versions, the one that came
-//! last stays.
+//! A version is 16 big-endian bytes (HLC timestamp, then node ID), so byte order equals version order.
+//! Unversioned values are older than versioned ones, unless their file sets a floor (see
+//! [`Rows::set_version_floor`]). Between unversioned values or equal versions, the last to arrive wins.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,10 +21,10 @@ use super::field::FieldType;
 use super::rows::{Field, Rows};
 use super::time::TimeRange;
 
-/// (hybrid clock, node) of a batch or a delete: the greater wins.
+/// The `(HLC timestamp, node ID)` of a batch or delete. The higher version wins.
 pub type Version = (u64, u64);
 
-/// The greatest version that is less than this one.
+/// Returns the highest version below this one, saturating at zero.
 pub fn last_before((clock, node): Version) -> Version {
     match (clock, node) {
         (0, 0) => (0, 0),
@@ -31,15 +33,15 @@ pub fn last_before((clock, node): Version) -> Version {
     }
 }
 
-/// How the versions of rows are named, and how those of single fields begin.
+/// The name of the row version column, and the name prefix of per-field version columns.
 const NAME: &[u8] = b"\n";
 
-/// Whether a column holds versions.
+/// Returns whether `name` is the name of a version column.
 pub fn is_version(name: &[u8]) -> bool {
     name.starts_with(NAME)
 }
 
-/// The names under which versions of these fields may stand.
+/// Returns the names of all version columns that can apply to these fields.
 pub fn names_for(fields: &[Vec<u8>]) -> Vec<Vec<u8>> {
     std::iter::once(NAME.to_vec()).chain(fields.iter().map(|field| name_for(field))).collect()
 }
@@ -48,21 +50,21 @@ fn name_for(field: &[u8]) -> Vec<u8> {
     [NAME, field].concat()
 }
 
-/// The column of the versions of rows.
+/// Returns the field of the row version column.
 pub(crate) fn of_rows() -> Field {
     Field { name: NAME.to_vec(), field_type: FieldType::String }
 }
 
-/// A version as it stands in a column.
+/// Encodes a version for storage in a column.
 #[inline]
 pub(crate) fn to_bytes((clock, node): Version) -> [u8; 16] {
     (u128::from(clock) << 64 | u128::from(node)).to_be_bytes()
 }
 
-/// The versions among the columns of some rows.
+/// A view of the version columns of a set of rows.
 struct Versions<'r> {
     of_rows: Option<&'r Column>,
-    /// Per column.
+    /// The per-field version column of each column, if it has one.
     of_values: Vec<Option<&'r Column>>,
 }
 
@@ -90,7 +92,8 @@ fn text(column: &Column, row: usize) -> Option<&[u8]> {
     }
 }
 
-/// `order` with the rows of each time by version; those of one time end at `ends`.
+/// Returns `order` with each group of equal timestamps stably sorted by version. `ends` holds the end offset
+/// of each group.
 fn by_version<'r>(order: &[u32], ends: &[u32], version: impl Fn(usize) -> &'r [u8]) -> Vec<u32> {
     let mut order = order.to_vec();
     let mut start = 0;
@@ -105,12 +108,13 @@ fn by_version<'r>(order: &[u32], ends: &[u32], version: impl Fn(usize) -> &'r [u
 }
 
 impl Rows {
-    /// Whether any column holds versions.
+    /// Returns whether there are any version columns.
     pub fn has_versions(&self) -> bool {
         self.fields.iter().any(|field| is_version(&field.name))
     }
 
-    /// Merges rows of one time: `order` has all rows by time, those of the i-th one end at `ends[i]`.
+    /// Merges rows with equal timestamps by version. `order` lists all rows by timestamp, and the i-th
+    /// timestamp's rows end at `ends[i]`.
     pub(super) fn merge_by_version(&mut self, order: &[u32], ends: &[u32]) {
         let versions = Versions::of(self);
         let rows = by_version(order, ends, |row| versions.of_row(row));
@@ -143,7 +147,7 @@ impl Rows {
         self.put_versions(of_rows, of_values);
     }
 
-    /// Adds columns of versions behind those of the fields, where they have any.
+    /// Appends the version columns that have at least one value.
     fn put_versions(&mut self, of_rows: Column, of_values: Vec<(Vec<u8>, Column)>) {
         let all = std::iter::once((NAME.to_vec(), of_rows)).chain(of_values);
         for (name, column) in all.filter(|(_, column)| column.has_values()) {
@@ -152,7 +156,8 @@ impl Rows {
         }
     }
 
-    /// Takes away the versions within `settled`, and what [`count_as`](Self::count_as) has put there.
+    /// Removes the versions within `replicated`, and any floor added by
+    /// [`set_version_floor`](Self::set_version_floor).
     pub fn forget_versions(&mut self, settled: &Range<Version>) {
         if !self.has_versions() {
             return;
@@ -162,14 +167,14 @@ impl Rows {
             |version: &&[u8]| version.len() == from.len() && !(&from[..]..&to[..]).contains(version);
         let (mut of_rows, mut of_values) = (Column::empty(FieldType::String), Vec::new());
         (0..self.len()).for_each(|row| of_rows.push_text(Some(versions.of_row(row)).filter(is_kept)));
-        // The types of a field share one column of versions.
+        // All types of a field share one version column.
         let mut seen = BTreeSet::new();
         for (at, column) in versions.of_values.iter().enumerate() {
             let Some(column) = column.filter(|_| seen.insert(&self.fields[at].name)) else { continue };
             let mut left = Column::empty(FieldType::String);
             for row in 0..self.len() {
                 let version = text(column, row).map(|version| if is_kept(&version) { version } else { &[] });
-                // As its row it has none then.
+                // An empty version is redundant if the row has no version either.
                 left.push_text(version.filter(|version| !version.is_empty() || of_rows.is_present(row)));
             }
             of_values.push((name_for(&self.fields[at].name), left));
@@ -186,8 +191,10 @@ impl Rows {
         self.put_versions(of_rows, of_values);
     }
 
-    /// Leaves the values whose versions are within `span`, each with its version. One without is the newest of all that came before
-    /// `settled`: it stays if that is behind the start, with the last version before it.
+    /// Keeps only the values whose versions are within `span`, along with their versions.
+    ///
+    /// An unversioned value counts as having the last version before `replicated`. It is kept, with that
+    /// version, if the version is at or after the start of `span`.
     pub fn keep_within(&mut self, span: &Range<Version>, settled: Version) {
         let (versions, since, end) = (Versions::of(self), to_bytes(span.start), to_bytes(span.end));
         let last_settled = to_bytes(last_before(settled));
@@ -218,9 +225,9 @@ impl Rows {
             of_values.push((name_for(name), kept));
         }
         let left: Vec<u32> = (0..self.len() as u32).filter(|&row| !newest[row as usize].is_empty()).collect();
-        let texts = |of: &dyn Fn(usize) -> Option<Vec<u8>>| {
+        let texts = |value_at: &dyn Fn(usize) -> Option<Vec<u8>>| {
             let mut column = Column::empty(FieldType::String);
-            left.iter().for_each(|&row| column.push_text(of(row as usize).as_deref()));
+            left.iter().for_each(|&row| column.push_text(value_at(row as usize).as_deref()));
             column
         };
         let of_rows = texts(&|row| Some(newest[row].to_vec()));
@@ -235,12 +242,12 @@ impl Rows {
         self.put_versions(of_rows, of_values);
     }
 
-    /// Has values without a version count as newer than this one, for as long as they are merged with others.
+    /// Makes unversioned values count as just newer than `floor` in later merges.
     pub fn count_as(&mut self, floor: Version) {
         if floor == (0, 0) {
             return;
         }
-        // One byte more than a version: greater than this one, and less than the next.
+        // With an extra byte, the value sorts after `floor` and before the next version.
         let mut bytes = to_bytes(floor).to_vec();
         bytes.push(0);
         for (field, column) in self.fields.iter().zip(&mut self.columns) {
@@ -262,7 +269,7 @@ impl Rows {
         }
     }
 
-    /// Takes out what lies in `range` and has a lesser version than `before`; the rows must be in order.
+    /// Removes the values within `range` whose version is lower than `before`. The rows must be sorted.
     pub fn remove_older(&mut self, range: TimeRange, before: Version) {
         if !self.has_versions() {
             return self.remove(range);
@@ -291,7 +298,7 @@ impl Rows {
 }
 
 impl Column {
-    /// Adds one row to a column of strings.
+    /// Appends one row to a string column.
     pub(crate) fn push_text(&mut self, text: Option<&[u8]>) {
         let rows = self.len();
         if let ColumnData::String(texts) = &mut self.data {
@@ -315,7 +322,7 @@ mod tests {
     use super::super::field::Value;
     use super::*;
 
-    /// A row of some of three fields, its time and its version: 0 is none.
+    /// A write: timestamp, version (0 for none) and a subset of three fields.
     type Written = (i64, u64, Vec<(u8, i64)>);
 
     fn row((time, version, fields): &Written) -> Rows {
@@ -331,7 +338,7 @@ mod tests {
         rows
     }
 
-    /// Time and field → version and value.
+    /// Maps a timestamp and field name to a version and value.
     type Model = BTreeMap<(i64, Vec<u8>), (u64, i64)>;
 
     fn put(model: &mut Model, (time, version, fields): &Written) {
@@ -364,7 +371,7 @@ mod tests {
     }
 
     proptest! {
-        /// Merged all at once, or some first and the others with what came of them, forgotten and deleted in between.
+        /// Merges all at once and in stages, then checks deleting, filtering and stripping by version.
         #[test]
         fn of_each_field_the_greatest_version_stays_however_rows_are_put_together(
             writes in prop::collection::vec(written(), 1..20),
@@ -400,7 +407,7 @@ mod tests {
                 prop_assert_eq!(read(&older), left);
             }
 
-            // For another node: some versions, and those of all values.
+            // Filter by version range, as when sending data to another node. Every value then has a version.
             let (mut part, since, end, settled) = (rows.clone(), deleted.2, forgotten.1, forgotten.0);
             part.count_as((3, 1));
             part.keep_within(&((since, 0)..(end, 0)), (settled, 0));
@@ -416,7 +423,7 @@ mod tests {
             for (version, _) in model.values_mut() {
                 *version = if (forgotten.0..forgotten.1).contains(version) { 0 } else { *version };
             }
-            // Those without one are newer than some, and less than the next; that is forgotten, too.
+            // Stripping also removes the floor that was given to unversioned values.
             let mut floored = rows.clone();
             floored.count_as((3, 1));
             floored.append(&row(&(9, 3, vec![(0, 0)])));

@@ -1,4 +1,4 @@
-//! The making of a batch, point by point.
+//! Builds a batch point by point.
 
 use super::values::copy_values;
 use super::{Batch, HEADER_BYTES, Header, NO_TIMES, RowStart, le_u16, with_time};
@@ -6,7 +6,7 @@ use crate::model::field::FieldType;
 use crate::model::series_key;
 use crate::model::varint::{put_varint, write_varints, zigzag};
 
-/// Most bytes of a row before its values: four varints.
+/// Maximum size of a row header, which consists of four varints.
 const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;
 
 /// Collects points of one shard and writes them as a batch.
@@ -15,21 +15,21 @@ const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;
 /// [`add_shape`](Self::add_shape) return.
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
-    /// Room for the header, then the series table: what the batch begins with. Empty before the first series.
+    /// Space for the header, followed by the series table. Empty until the first series is added.
     head: Vec<u8>,
     series_count: u32,
     shapes: Vec<u8>,
     shape_count: u32,
-    /// The rows are the first `rows_length` bytes.
+    /// Only the first `rows_length` bytes are in use.
     rows: Vec<u8>,
     rows_length: usize,
     row_count: u32,
-    /// Key of the last series, and the last row.
+    /// The previous series key and row, for prefix compression and delta encoding.
     key: Vec<u8>,
     before: RowStart,
-    /// Of all rows, when there is one.
+    /// Minimum and maximum timestamp. Valid only if there are rows.
     times: (i64, i64),
-    /// Bytes of the last batch, which the next one will probably have, too.
+    /// Size of the previous batch, used as a capacity hint for the next.
     expected: usize,
 }
 
@@ -46,15 +46,15 @@ impl BatchBuilder {
         self.row_count as usize
     }
 
-    /// Bytes the finished batch will have.
+    /// Returns the size in bytes that the finished batch will have.
     pub fn byte_len(&self) -> usize {
         self.head.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length
     }
 
-    /// Adds a series that is not in the table yet; its position.
+    /// Adds a series that is not in the table yet and returns its position.
     #[inline]
     pub fn add_series(&mut self, hash: u64, key: &[u8]) -> u32 {
-        debug_assert_eq!(hash, series_key::hash(key), "BUG: a series with another series' hash");
+        debug_assert_eq!(hash, series_key::hash(key), "BUG: hash does not match the series key");
         if self.head.is_empty() {
             self.begin();
         }
@@ -62,7 +62,7 @@ impl BatchBuilder {
         let rest = &key[shared..];
         self.head.extend_from_slice(&hash.to_le_bytes());
         match (shared, rest.len()) {
-            // Two small varints in one go.
+            // Write two one-byte varints at once.
             (0..0x80, 0..0x80) => {
                 self.head.extend_from_slice(&(shared as u16 | (rest.len() as u16) << 8).to_le_bytes());
             }
@@ -77,7 +77,8 @@ impl BatchBuilder {
         self.series_count - 1
     }
 
-    /// Adds a shape that is not in the table yet; its position. Names are unescaped and at most 65,535 bytes.
+    /// Adds a shape that is not in the table yet and returns its position. Names are unescaped and at most
+    /// 65,535 bytes long.
     pub fn add_shape<'a>(
         &mut self,
         measurement: &[u8],
@@ -95,8 +96,10 @@ impl BatchBuilder {
         self.shape_count - 1
     }
 
-    /// Adds a row whose values are already encoded in the order of the shape. Every row that is written comes this way: a call
-    /// would cost a hundredth of all its instructions.
+    /// Adds a row whose values are already encoded in the shape's field order.
+    ///
+    /// This is always inlined because it runs for every written row, and a call would add 1% to the
+    /// instruction count.
     #[inline(always)]
     pub fn add_row(&mut self, series: u32, shape: u32, timestamp: i64, values: &[u8]) {
         let room = self.rows_length + ROW_HEADER_MAX + values.len();
@@ -122,13 +125,13 @@ impl BatchBuilder {
         self.head.resize(HEADER_BYTES, 0);
     }
 
-    /// Writes the batch and leaves the builder empty.
+    /// Returns the finished batch and resets the builder.
     pub fn finish(&mut self, version: u64, node: u64) -> Batch {
         if self.head.is_empty() {
             self.begin();
         }
         let length = self.byte_len();
-        // Nothing but the rows is copied: keys are most of a batch of many series.
+        // Reuse the buffer that holds the series table, because keys dominate a batch with many series.
         let mut bytes = std::mem::take(&mut self.head);
         let series_bytes = bytes.len() - HEADER_BYTES;
         let header = Header {
@@ -144,7 +147,7 @@ impl BatchBuilder {
         bytes.reserve_exact(length - bytes.len());
         bytes.extend_from_slice(&self.shapes);
         bytes.extend_from_slice(&self.rows[..self.rows_length]);
-        // Batches are accounted for by their length.
+        // Memory accounting uses the batch's length, so limit the excess capacity.
         if bytes.capacity() - length > length / 4 {
             bytes.shrink_to_fit();
         }
@@ -188,11 +191,11 @@ fn shape_length(shape: &[u8]) -> usize {
     at
 }
 
-/// Length of the prefix two keys share.
+/// Returns the length of the common prefix of two keys.
 #[inline]
 pub fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
     let mut at = 0;
-    // Neighbouring keys share much: eight bytes at a time.
+    // Adjacent keys usually share a long prefix, so compare eight bytes at a time.
     while let (Some(left), Some(right)) = (a[at..].first_chunk::<8>(), b[at..].first_chunk::<8>()) {
         let differs = u64::from_le_bytes(*left) ^ u64::from_le_bytes(*right);
         if differs != 0 {

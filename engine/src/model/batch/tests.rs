@@ -1,4 +1,4 @@
-//! Batches come back as they were built, and no bytes make reading one panic.
+//! Tests that batches round-trip and that malformed input never causes a panic.
 
 use super::*;
 use crate::model::{Value, series_key};
@@ -57,7 +57,7 @@ fn a_truncated_batch_is_refused_at_every_length() {
 }
 
 proptest! {
-    /// Whatever the order of series and times.
+    /// Series and timestamps may be in any order.
     #[test]
     fn series_and_rows_read_back(
         keys in prop::collection::vec("[ab]{1,3}(,[ab]=[ab]{1,12}){0,3}", 1..20),

@@ -1,9 +1,9 @@
-//! The values of a row: their bytes, one behind the other, whose types the shape knows.
+//! Encoding of a row's values. They are concatenated without type tags, because the shape gives the types.
 
 use crate::model::field::{FieldType, Value};
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
 
-/// Appends one value as it stands in a row.
+/// Appends one value in the row encoding.
 pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::Float(value) => out.extend_from_slice(&value.to_le_bytes()),
@@ -17,7 +17,7 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// Takes one value of a row off the front of `bytes`; `None` when they are too short or malformed.
+/// Decodes one value and advances `bytes`. Returns `None` if the input is truncated or malformed.
 pub fn take_value(bytes: &mut &[u8], field_type: FieldType) -> Option<Value> {
     Some(match field_type {
         FieldType::Float => {
@@ -41,7 +41,7 @@ pub fn take_value(bytes: &mut &[u8], field_type: FieldType) -> Option<Value> {
     })
 }
 
-/// Copies the values of a row: a single number, the most common one, without a call.
+/// Copies a row's values, avoiding a `memcpy` call in the common case of a single eight-byte value.
 #[inline]
 pub fn copy_values(to: &mut [u8], values: &[u8]) {
     match (to.first_chunk_mut::<8>(), values.first_chunk::<8>()) {
@@ -50,7 +50,7 @@ pub fn copy_values(to: &mut [u8], values: &[u8]) {
     }
 }
 
-/// Bytes the first value of `values` takes; `None` when malformed.
+/// Returns the encoded length of the first value in `values`, or `None` if it is malformed.
 #[inline]
 pub fn value_length(values: &[u8], field_type: FieldType) -> Option<usize> {
     let length = match field_type {
