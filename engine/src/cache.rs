@@ -1,23 +1,36 @@
-//! Rows in memory that are not yet in TSM files: one generation of one shard.
+//! The write cache: one generation of a shard's rows that are not yet in TSM files.
 //!
-//! A shard's *hot* generation takes the writes; a snapshot *seals* it and starts another, which shares the
-//! [`ActiveIndex`] (positions of series and shapes mean the same in both). A sealed generation may take late rows for a
-//! while, then it does not change; it ends when its TSM file is in the manifest and no reader holds it.
+//! Writes go to the shard's *hot* generation. A snapshot *seals* it and starts a new one. Both share the
+//! [`ActiveIndex`], so series and shape positions are valid in either. A sealed generation may accept late
+//! rows for a short time and is immutable afterwards. It is freed once its TSM file is in the manifest and no
+//! reader holds it.
 //!
-//! Per series the rows stand in order of arrival in a chain of chunks of one arena, each chunk larger than the one before
-//! (32 B to 4 KiB of rows), so that a series of one row costs little and a busy one is read in long runs:
+//! Each series stores its rows in arrival order, in a linked list of chunks allocated from one arena. Chunks
+//! grow from 32 B to 4 KiB of row data, so that a series with one row is cheap and a busy series is read
+//! sequentially.
 //!
-//!     page, 64 KiB     [ chunk | chunk | … ]
-//!     chunk            u32 next chunk (0: none), u32 bytes used, its top bit set in a long one, rows
-//!     long chunk       from 640 B on: before the rows the chunk before (u32, and four bytes of nothing), the greatest
-//!                      timestamp before (i64), the least and the greatest timestamp in it (i64 each; until it is full,
-//!                      of the rows after and before a step back); the rows begin anew: it can be read, or passed over,
-//!                      by itself
-//!     row              varint shape + 1, zigzag change of the timestamp's difference to the row before,
-//!                      varint length of the values, values as they stood in the batch (docs/formats/batch.md); where
-//!                      versions are kept, behind the values and counted with them: varint number of the batch
+//! ```text
+//! page (64 KiB)  [ chunk | chunk | … ]
+//! chunk          u32     address of the next chunk, or 0
+//!                u32     bytes used; the top bit marks a long chunk
+//!                rows
+//! long chunk     (640 B or more) has these additional header fields before the rows:
+//!                u32     address of the previous chunk, then 4 bytes of padding
+//!                i64     maximum timestamp of all previous chunks
+//!                i64 × 2 minimum and maximum timestamp of this chunk
+//! row            varint  shape + 1
+//!                varint  zigzag-encoded delta-of-delta of the timestamp
+//!                varint  length of the rest of the row
+//!                values, encoded as in the batch (docs/formats/batch.md)
+//!                varint  batch number, only if versions are tracked
+//! ```
 //!
-//! Inserting touches the series' list head and the end of its last chunk: two cache misses, waited for in groups of rows.
+//! Delta encoding restarts in each long chunk, so that a reader can decode or skip it independently. Until a
+//! long chunk is full, its minimum and maximum only cover the rows on either side of a decrease in the
+//! timestamp.
+//!
+//! An insert touches the series' list entry and the end of its last chunk. These two CPU cache misses are
+//! prefetched for a group of rows at a time.
 
 mod late;
 mod lists;
@@ -45,13 +58,13 @@ const PAGE_BITS: u32 = 16;
 const PAGE_BYTES: usize = 1 << PAGE_BITS;
 const CHUNK_HEADER_BYTES: usize = 8;
 const LONG_HEADER_BYTES: usize = 40;
-/// Chunks of so many bytes are long ones.
+/// Chunks of at least this size use the long header.
 const LONG_CHUNK_BYTES: usize = 640;
 const CHUNK_BYTES_MIN: usize = 40;
 const CHUNK_BYTES_MAX: usize = 4096;
-/// Rows whose lists are asked of memory together.
+/// Number of rows whose lists are prefetched together.
 const APPENDED_TOGETHER: usize = 16;
-/// Most bytes of a row before its values: three varints.
+/// Maximum size of a row header, which consists of three varints.
 const ROW_HEADER_MAX: usize = 5 + 10 + 5;
 
 /// One generation of one shard's cache.
@@ -60,21 +73,22 @@ pub struct Cache {
     lists: Lists,
     pages: Vec<Vec<u8>>,
     page_bytes: u64,
-    /// Bytes given out of the last page.
+    /// Bytes allocated from the last page.
     page_used: usize,
-    /// Timestamps of first rows are kept as differences to this.
+    /// The timestamp that the first row of a list or long chunk is encoded relative to.
     base_time: i64,
     rows: u64,
     series: u64,
-    /// Rows by shape position; shorter than the index when the newest shapes have no rows here.
+    /// Row counts by shape position. Shorter than the index's shape list if the newest shapes have no rows in
+    /// this generation.
     shape_rows: Vec<u64>,
     time_min: i64,
     time_max: i64,
-    /// Least and greatest version of the batches in it.
+    /// Minimum and maximum version of the inserted batches.
     versions: Option<(Version, Version)>,
-    /// Whether new rows say which batch brought them.
+    /// Whether new rows store their batch number.
     keeps_versions: bool,
-    /// Versions of these batches, by their numbers.
+    /// Batch versions, indexed by batch number.
     numbered: Vec<Version>,
     entered: Entered,
 }
@@ -86,19 +100,19 @@ pub struct Entered {
     pub shapes: Vec<ShapePosition>,
 }
 
-/// The rows of one series.
+/// The chunk list that holds the rows of one series.
 #[derive(Debug, Clone, Copy, Default)]
 struct RowList {
     last_time: i64,
     last_step: i64,
-    /// Address of the first and the last chunk; 0 is none (address 0 is never given out).
+    /// Addresses of the first and last chunks. 0 means none and is never allocated.
     head: u32,
     tail: u32,
     tail_used: u32,
     tail_bytes: u32,
-    /// Where the last row stands in the last chunk.
+    /// Offset of the last row within the last chunk.
     last_row: u32,
-    /// Rows, and in the top bit whether they are out of order or repeat a timestamp.
+    /// The row count. The top bit is set if rows are out of order or repeat a timestamp.
     rows: u32,
 }
 
@@ -117,10 +131,10 @@ impl RowList {
 }
 
 const OUT_OF_ORDER: u32 = 1 << 31;
-/// In the used bytes of a chunk.
+/// Flag in a chunk's "bytes used" field that marks a long chunk.
 const LONG: u32 = 1 << 31;
 
-/// A row that is appended next: the series and shape it has here, its bytes and the number of its values.
+/// A row waiting to be appended, with its series and shape resolved to index positions.
 #[derive(Debug, Clone, Copy, Default)]
 struct Placed<'a> {
     position: SeriesPosition,
@@ -130,17 +144,18 @@ struct Placed<'a> {
     values: u32,
 }
 
-/// Where the rows of a batch belong, in every generation of a shard: looked up once per batch, rows then only follow numbers.
+/// The index positions of a batch's series and shapes, valid in every generation of a shard. They are
+/// resolved once per batch, so that inserting a row needs no hash lookup.
 pub struct Places {
     series: Vec<SeriesPosition>,
-    /// Position of a shape, and the number of its fields.
+    /// Each shape's position and field count.
     shapes: Vec<(ShapePosition, u32)>,
-    /// Series that the index has.
+    /// Number of series in the index.
     series_known: usize,
 }
 
 impl Places {
-    /// Looks up series and shapes, and adds new ones to the index.
+    /// Looks up the batch's series and shapes, adding new ones to the index.
     pub fn of(index: &mut ActiveIndex, batch: &Batch) -> Self {
         let series = index.positions_of(batch);
         let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
@@ -148,12 +163,12 @@ impl Places {
         Self { series, shapes, series_known: index.len() }
     }
 
-    /// The position of the batch's series.
+    /// Returns the index position of entry `series` of the batch's series table.
     pub fn of_series(&self, series: u32) -> SeriesPosition {
         self.series[series as usize]
     }
 
-    /// What an insert of all rows of the batch does.
+    /// Returns the counts that inserting the whole batch would produce.
     pub fn inserted(&self, batch: &Batch) -> Inserted {
         let values_of = |shape: u32| u64::from(self.shapes[shape as usize].1);
         let rows = batch.row_count() as u64;
@@ -165,12 +180,12 @@ impl Places {
     }
 }
 
-/// What an insert did.
+/// Row and value counts of an insert.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Inserted {
     pub rows: u64,
     pub values: u64,
-    /// Rows left out because the generation or its index takes no more.
+    /// Rows dropped because the generation or its index is full.
     pub full: u64,
 }
 
@@ -208,28 +223,27 @@ impl Cache {
         }
     }
 
-    /// Those that entered with the last insert. Call it after each.
+    /// Returns the series and shapes that the last insert added. Call this after every insert.
     pub fn take_entered(&mut self) -> Entered {
         std::mem::take(&mut self.entered)
     }
 
-    /// The least and the greatest version of the batches in it.
+    /// Returns the minimum and maximum version of the inserted batches.
     pub fn versions(&self) -> (Version, Version) {
         self.versions.unwrap_or_default()
     }
 
-    /// From now on versions decide which of several writes of a point stays; rows that are here already are older than all
-    /// that come.
+    /// Resolves conflicting writes by version from now on. Existing rows count as older than all future rows.
     pub fn keep_versions(&mut self) {
         self.keeps_versions = true;
     }
 
-    /// The least and the greatest version of the batches in it, where they decide.
+    /// Returns the minimum and maximum batch version, or `None` if versions are not tracked.
     pub fn versions_kept(&self) -> Option<(Version, Version)> {
         self.versions.filter(|_| self.keeps_versions)
     }
 
-    /// A replay may bring a batch or a delete again that has this version.
+    /// Prepares for a replay that may deliver a batch or delete with this version again.
     pub fn expect_version(&mut self, version: Version) {
         self.keep_versions();
         self.note_version(version);
@@ -240,7 +254,7 @@ impl Cache {
         self.versions = Some((min.min(version), max.max(version)));
     }
 
-    /// The version behind the values of a row.
+    /// Returns the version of a row, given by the batch number that follows its values.
     fn version_of(&self, shape: &Shape, mut values: &[u8]) -> Option<Version> {
         for field in &shape.fields {
             values = &values[value_length(values, field.field_type)?..];
@@ -248,7 +262,7 @@ impl Cache {
         self.numbered.get(take_varint(&mut values)? as usize).copied()
     }
 
-    /// Memory in use, in bytes, without the active index.
+    /// Returns the memory in use in bytes, excluding the active index.
     pub fn bytes(&self) -> u64 {
         self.page_bytes + self.lists.bytes() + (self.numbered.capacity() * size_of::<Version>()) as u64
     }
@@ -261,12 +275,13 @@ impl Cache {
         self.rows == 0
     }
 
-    /// Series that have rows here.
+    /// Returns the number of series that have rows in this generation.
     pub fn series(&self) -> u64 {
         self.series
     }
 
-    /// The span of the timestamps, wider than need be after deletes; empty without rows.
+    /// Returns a range that covers all timestamps, or an empty range if there are no rows. Deletes do not
+    /// shrink it.
     pub fn time_range(&self) -> TimeRange {
         if self.rows == 0 {
             return TimeRange::new(0, 0);
@@ -274,26 +289,26 @@ impl Cache {
         TimeRange::new(self.time_min, self.time_max.saturating_add(1))
     }
 
-    /// Whether an insert of a batch takes all its rows, and no series or shape gets its first row with it.
+    /// Returns whether every series and shape of the batch already has rows in this generation.
     pub fn knows(&self, places: &Places) -> bool {
         let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
         let is_known = |&(shape, _): &(ShapePosition, u32)| self.rows_of_shape(shape) > 0;
         places.shapes.iter().all(is_known) && places.series.iter().all(|&position| has_rows(position))
     }
 
-    /// Whether batches find room, however many chunks they need.
+    /// Returns whether the batches fit even if every row needs a new chunk.
     pub fn has_room_for<'a>(&self, batches: impl IntoIterator<Item = &'a Batch>) -> bool {
         let most = |batch: &Batch| batch.row_count() * (2 * CHUNK_BYTES_MAX) + 2 * batch.as_bytes().len();
         let wanted = batches.into_iter().map(|batch| most(batch) as u64).sum::<u64>();
         self.page_bytes + PAGE_BYTES as u64 + wanted <= CACHE_GENERATION_BYTES_MAX
     }
 
-    /// Adds the rows of a batch, whatever their types.
+    /// Inserts all rows of a batch without checking field types.
     pub fn insert(&mut self, index: &mut ActiveIndex, batch: &Batch) -> Inserted {
         self.insert_some(batch, &Places::of(index, batch), |_| true)
     }
 
-    /// Adds the rows of a batch whose times are `meant`; the others are not counted.
+    /// Inserts the rows whose timestamps pass `filter`. Other rows are not counted in the result.
     pub fn insert_some(&mut self, batch: &Batch, places: &Places, meant: impl Fn(i64) -> bool) -> Inserted {
         let version = batch.version();
         self.note_version(version);
@@ -307,7 +322,7 @@ impl Cache {
         self.insert_rows::<true>(batch, places, meant, number)
     }
 
-    /// With `NUMBERED` rows say that they are of the batch with this number.
+    /// Inserts rows, storing the batch number `number` in each if `NUMBERED` is set.
     fn insert_rows<const NUMBERED: bool>(
         &mut self,
         batch: &Batch,
@@ -350,7 +365,7 @@ impl Cache {
                     let tail = list.tail as usize & (PAGE_BYTES - 1);
                     prefetch(page, tail + list.tail_used as usize);
                     if placed.timestamp <= list.last_time {
-                        // Its head will be written, too.
+                        // An out-of-order row also updates the chunk header.
                         prefetch(page, tail);
                     }
                 }
@@ -367,7 +382,7 @@ impl Cache {
         }
     }
 
-    /// Adds one row; false when the generation can address no more.
+    /// Appends one row. Returns false if the generation is full.
     #[inline]
     fn append<const NUMBERED: bool>(
         &mut self,
@@ -381,7 +396,7 @@ impl Cache {
         if self.rows == 0 {
             self.base_time = timestamp;
         }
-        // Changed where it stands: put together elsewhere and copied there, the copy would wait for each part of it.
+        // Update the list in place. Building a copy and storing it would stall on store forwarding.
         let mut list = &mut self.lists[position];
         let is_first = list.rows() == 0;
         let mut starts_anew = is_first;
@@ -421,7 +436,7 @@ impl Cache {
                 widen_tail(&mut page[list.tail as usize & (PAGE_BYTES - 1)..], list.last_time, timestamp);
             }
         }
-        // A first row's step is a distance to the base, no step between rows.
+        // The first row's delta is relative to the base time, so it does not predict the next delta.
         list.last_step = if starts_anew { 0 } else { step };
         list.last_time = timestamp;
         list.rows += 1;
@@ -438,7 +453,8 @@ impl Cache {
         true
     }
 
-    /// Makes a chunk with room for `length` bytes of rows the list's tail.
+    /// Appends a chunk with space for at least `length` bytes of rows. Returns false if the generation is
+    /// full.
     #[inline(never)]
     fn add_chunk(&mut self, list: &mut RowList, length: usize) -> bool {
         let wanted = (2 * list.tail_bytes as usize).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
@@ -466,7 +482,7 @@ impl Cache {
         true
     }
 
-    /// Writes the head of a tail that is full, with its [`tail_span`](Self::tail_span).
+    /// Finalizes the header of a full tail chunk. `span` is its [`tail_span`](Self::tail_span).
     fn close_tail(&mut self, list: &RowList, span: Option<(i64, i64)>, next: u32) {
         let used = list.tail_used;
         let chunk = self.chunk_mut(list.tail);
@@ -480,7 +496,7 @@ impl Cache {
         }
     }
 
-    /// `bytes` zeroed bytes in one page; their address, never 0.
+    /// Allocates `bytes` zeroed bytes within one page and returns their address, which is never 0.
     fn allocate(&mut self, bytes: usize) -> Option<u32> {
         let has_room = self.pages.last().is_some_and(|page| self.page_used + bytes <= page.len());
         if !has_room {
@@ -488,8 +504,8 @@ impl Cache {
                 // Page 0 stays empty, so that no address is 0.
                 self.pages.push(Vec::new());
             }
-            // Small shards stay small: the first pages are short. One larger than PAGE_BYTES holds a single chunk at
-            // its start, so that offsets keep to PAGE_BITS.
+            // The first pages are short, to keep small shards small. A page larger than `PAGE_BYTES` holds a
+            // single chunk at offset 0, so offsets always fit in `PAGE_BITS`.
             let capacity = PAGE_BYTES.min(512 << self.pages.len().min(16)).max(bytes);
             if self.page_bytes + capacity as u64 > CACHE_GENERATION_BYTES_MAX
                 || self.pages.len() >= 1 << (32 - PAGE_BITS)
@@ -514,18 +530,19 @@ impl Cache {
         &self.pages[(address >> PAGE_BITS) as usize][address as usize & (PAGE_BYTES - 1)..]
     }
 
-    /// Rows of a shape here, duplicates counted.
+    /// Returns the number of rows with this shape, including duplicate timestamps.
     pub fn rows_of_shape(&self, shape: ShapePosition) -> u64 {
         self.shape_rows.get(shape as usize).copied().unwrap_or(0)
     }
 
-    /// Rows of a series here, duplicates counted.
+    /// Returns the number of rows of a series, including duplicate timestamps.
     #[inline]
     pub fn row_count(&self, position: SeriesPosition) -> usize {
         self.lists.get(position).map_or(0, RowList::rows)
     }
 
-    /// Takes out the rows of a series within `time`, with `before` only those of lesser versions; how many.
+    /// Deletes the rows of a series within `time` and returns their count. If `before` is set, only rows with
+    /// a lower version are deleted.
     pub fn delete(
         &mut self,
         index: &ActiveIndex,
@@ -553,7 +570,7 @@ impl Cache {
         if kept.len() == count {
             return 0;
         }
-        // What stays is written anew; the old chunks are lost until the snapshot.
+        // Rewrite the remaining rows. The old chunks are not reclaimed until the snapshot.
         self.lists[position] = RowList::default();
         self.rows -= count as u64;
         self.series -= 1;
@@ -562,15 +579,16 @@ impl Cache {
         }
         let removed = count - kept.len();
         for (shape, timestamp, values) in kept {
-            // They have their numbers still.
+            // `values` still ends with the batch number, if the row had one.
             self.append::<false>(position, shape, timestamp, &values, 0);
         }
-        // It was here before; and positions may mean other series before anybody takes these.
+        // The series is not new, and positions may be reassigned before the next `take_first_seen`.
         self.entered = Entered::default();
         removed as u64
     }
 
-    /// Moves to another index with the same shapes, which gets the series that have rows here.
+    /// Migrates to the empty index `to`, which must have the same shapes, and adds the series that have rows
+    /// to it.
     pub fn move_to(&mut self, from: &ActiveIndex, to: &mut ActiveIndex) {
         let mut lists = Lists::default();
         for (position, list) in self.lists.iter().enumerate() {
@@ -582,7 +600,7 @@ impl Cache {
             debug_assert_eq!(
                 moved,
                 Some(lists.len() as SeriesPosition),
-                "BUG: the other index was not empty"
+                "BUG: the target index was not empty"
             );
             lists.push(*list);
         }
@@ -592,7 +610,7 @@ impl Cache {
 
 #[inline]
 fn take(bytes: &mut &[u8]) -> u64 {
-    take_varint(bytes).expect("BUG: a row of the cache is malformed")
+    take_varint(bytes).expect("BUG: malformed row in the cache")
 }
 
 fn le_u32(bytes: &[u8], at: usize) -> u32 {
@@ -600,10 +618,10 @@ fn le_u32(bytes: &[u8], at: usize) -> u32 {
 }
 
 fn le_i64(bytes: &[u8], at: usize) -> i64 {
-    i64::from_le_bytes(bytes[at..at + 8].try_into().expect("BUG: eight bytes"))
+    i64::from_le_bytes(bytes[at..at + 8].try_into().expect("BUG: slice is not 8 bytes long"))
 }
 
-/// Least and greatest timestamp in the head of a long chunk.
+/// Reads the minimum and maximum timestamp from a long chunk's header.
 fn span_of(chunk: &[u8]) -> (i64, i64) {
     (le_i64(chunk, 24), le_i64(chunk, 32))
 }
@@ -613,15 +631,15 @@ fn put_span(chunk: &mut [u8], (min, max): (i64, i64)) {
     chunk[32..40].copy_from_slice(&max.to_le_bytes());
 }
 
-/// Notes a step back in a long tail, from one time to an older one: with its first and its last row these tell its
-/// [`tail_span`](Cache::tail_span).
+/// Records in a long tail chunk that the timestamp decreased from `from` to `to`. Together with the chunk's
+/// first and last rows, this determines its [`tail_span`](Cache::tail_span).
 fn widen_tail(chunk: &mut [u8], from: i64, to: i64) {
     let (min, max) = span_of(chunk);
     put_span(chunk, (min.min(to), max.max(from)));
 }
 
-/// What stands before the values of a row, as numbers: put together in memory and copied from there, the copy would wait
-/// for each byte of them.
+/// A row header before encoding. It is encoded directly into the page, because copying from a temporary
+/// buffer would stall on store forwarding.
 struct RowHeader {
     shape: u64,
     change: u64,
@@ -629,7 +647,7 @@ struct RowHeader {
 }
 
 impl RowHeader {
-    /// The header of a row behind one of this time and step, and its step from there.
+    /// Returns the row's timestamp delta and header, given the previous row's timestamp and delta.
     #[inline(always)]
     fn of(
         shape: ShapePosition,
@@ -642,19 +660,19 @@ impl RowHeader {
         (step, Self { shape, change, values: values_length as u64 })
     }
 
-    /// The header of a chunk's first row.
+    /// Returns the timestamp delta and header for the first row of a long chunk.
     #[cold]
     fn first(shape: ShapePosition, timestamp: i64, base_time: i64, values_length: usize) -> (i64, Self) {
         Self::of(shape, timestamp, (base_time, 0), values_length)
     }
 
-    /// Its bytes.
+    /// Returns the encoded length in bytes.
     #[inline(always)]
     fn length(&self) -> usize {
         varints_length([self.shape, self.change, self.values])
     }
 
-    /// Writes it to the front of `out`, which has room for it.
+    /// Encodes the header at the start of `out`, which must be large enough.
     #[inline(always)]
     fn write(&self, out: &mut [u8]) {
         write_varints(out, &mut 0, [self.shape, self.change, self.values]);

@@ -1,21 +1,23 @@
-//! Rows that came a little late, brought to order while they are read: two requests that are read at once by two cores leave
-//! the few rows of a series that one of them brought behind the later ones of the other.
+//! Sorts slightly late rows while they are read.
+//!
+//! When two cores parse two requests concurrently, a few rows of a series can arrive after newer rows from
+//! the other request.
 
 use crate::index::active::ShapePosition;
 
-/// Rows held back to see whether one comes that belongs before them.
+/// Number of rows buffered in case an earlier row follows.
 const HELD: usize = 32;
 
-/// A row of a cache: time, shape and values.
+/// A cached row: timestamp, shape and encoded values.
 pub(super) type Row<'a> = (i64, ShapePosition, &'a [u8]);
 
-/// The rows read last, in order of time, those of one time in order of arrival.
+/// The most recently read rows, sorted by timestamp and then by arrival.
 pub(super) struct Late<'a> {
-    /// A ring: `count` rows from `first` on.
+    /// A ring buffer of `count` rows, starting at `first`.
     rows: [Row<'a>; HELD],
     first: usize,
     count: usize,
-    /// Time of the last row given out.
+    /// Timestamp of the last row emitted.
     given: i64,
 }
 
@@ -24,8 +26,8 @@ impl<'a> Late<'a> {
         Self { rows: [(0, 0, &[]); HELD], first: 0, count: 0, given: i64::MIN }
     }
 
-    /// Takes the next row and gives out the earliest one, once enough are held. False when the row belongs before one that
-    /// was given out.
+    /// Adds a row, first emitting the earliest row if the buffer is full. Returns false if the new row is
+    /// older than a row that was already emitted.
     #[inline]
     pub fn pass(&mut self, row: Row<'a>, out: impl FnOnce(Row<'a>)) -> bool {
         if self.count == HELD {
@@ -41,7 +43,7 @@ impl<'a> Late<'a> {
         row.0 >= self.given
     }
 
-    /// Gives out those left.
+    /// Emits the remaining rows.
     pub fn finish(mut self, mut out: impl FnMut(Row<'a>)) {
         while self.count > 0 {
             out(self.take());
@@ -63,7 +65,8 @@ mod tests {
 
     use super::*;
 
-    /// What comes out of rows of these times, their places of arrival as shapes; `None` when one came too late.
+    /// Reorders rows with these timestamps, using the shape to carry each row's arrival index. Returns `None`
+    /// if a row is too late.
     fn order(times: &[i64]) -> Option<Vec<(i64, ShapePosition)>> {
         let (mut late, mut ordered, mut is_whole) = (Late::new(), Vec::new(), true);
         for (at, time) in times.iter().enumerate() {
@@ -74,10 +77,13 @@ mod tests {
     }
 
     proptest! {
-        /// Late by fewer rows than are held.
+        /// Every row is late by less than the window size.
         #[test]
-        fn rows_a_little_late_come_out_as_of_a_stable_sort(lateness in prop::collection::vec(0..HELD as i64, 0..200)) {
-            let times: Vec<i64> = lateness.iter().enumerate().map(|(at, late)| (at as i64 - late) / 2).collect();
+        fn slightly_late_rows_are_sorted_stably(
+            lateness in prop::collection::vec(0..HELD as i64, 0..200),
+        ) {
+            let times: Vec<i64> =
+                lateness.iter().enumerate().map(|(at, late)| (at as i64 - late) / 2).collect();
             let mut expected: Vec<_> = (0..).zip(&times).map(|(at, time)| (*time, at)).collect();
             expected.sort();
             prop_assert_eq!(order(&times), Some(expected));

@@ -1,5 +1,7 @@
-//! The row lists of a generation by series position, in pages: millions of new series are met one batch at a time, and
-//! one long row of lists would be copied again and again.
+//! The row lists of a generation, indexed by series position.
+//!
+//! The lists are stored in pages, because a single vector would be copied repeatedly as it grows to millions
+//! of series.
 
 use std::ops::{Index, IndexMut};
 
@@ -7,12 +9,12 @@ use super::RowList;
 use crate::index::active::SeriesPosition;
 use crate::prefetch::prefetch;
 
-/// Lists of a page, 40 KiB. A power of two.
+/// Lists per page (40 KiB). Must be a power of two.
 const PAGE_LISTS: usize = 1024;
-/// Lists that the first page grows by at least: small shards stay small.
+/// Initial capacity of the first page, which grows gradually to keep small shards small.
 const FIRST_LISTS: usize = 16;
 
-/// See the head of this file. Every page but the last is full.
+/// A paged vector of row lists. Every page except the last is full.
 #[derive(Debug, Default)]
 pub(super) struct Lists {
     pages: Vec<Vec<RowList>>,
@@ -20,20 +22,21 @@ pub(super) struct Lists {
 }
 
 impl Lists {
-    /// Shorter than the index when the newest series have no rows here.
+    /// Returns the number of lists. This is less than the index's length if the newest series have no rows in
+    /// this generation.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the memory in use, in bytes.
     pub fn bytes(&self) -> u64 {
-        // Only the first page may be smaller than a page.
+        // Only the first page can have less than full capacity.
         let first = self.pages.first().map_or(0, Vec::capacity);
         let lists = first + self.pages.len().saturating_sub(1) * PAGE_LISTS;
         (lists * size_of::<RowList>() + self.pages.capacity() * size_of::<Vec<RowList>>()) as u64
     }
 
-    /// Adds empty lists up to `len` of them.
+    /// Appends empty lists until there are `len`.
     pub fn grow_to(&mut self, len: usize) {
         while self.len < len {
             let (page_at, used) = (self.len / PAGE_LISTS, self.len % PAGE_LISTS);
@@ -63,12 +66,12 @@ impl Lists {
         self.pages.get(position as usize / PAGE_LISTS)?.get(position as usize % PAGE_LISTS)
     }
 
-    /// In order of positions.
+    /// Iterates over the lists in position order.
     pub fn iter(&self) -> impl Iterator<Item = &RowList> {
         self.pages.iter().flatten()
     }
 
-    /// Asks for a list, which may reach into a second line of memory.
+    /// Prefetches a list, which may span two CPU cache lines.
     #[inline]
     pub fn prefetch(&self, position: SeriesPosition) {
         if let Some(page) = self.pages.get(position as usize / PAGE_LISTS) {

@@ -1,5 +1,6 @@
-//! The newest few rows of a series told apart from all others, for those who ask for the last one alone: chunks are read from
-//! the last one back until none before can hold a newer row.
+//! Finds the newest rows of a series without decoding the rest, for queries such as `last()`.
+//!
+//! Chunks are searched backward from the tail until no earlier chunk can contain a newer row.
 
 use std::cmp::Reverse;
 
@@ -9,50 +10,54 @@ use super::{Cache, RowList};
 use crate::index::active::{ActiveIndex, SeriesPosition, ShapePosition};
 use crate::model::{Rows, TimeRange};
 
-/// Rows that are told apart, and how many times as many there must be.
+/// The search returns `NEWEST_ROWS` rows, and only runs if the series has more than `NEWEST_FACTOR` times as
+/// many.
 const NEWEST_ROWS: usize = 4;
 const NEWEST_FACTOR: usize = 4;
-/// Chunks that are looked into. More are rows that came newest first: they are read as a whole.
+/// Maximum number of chunks to decode. Needing more suggests that rows arrived newest first, in which case
+/// the caller reads the whole series.
 const CHUNKS_MAX: usize = 16;
-/// Chunks that are passed over, because all their rows are older than some found by then.
+/// Maximum number of chunks to skip because all their rows are older than the current candidates.
 const PASSED_MAX: usize = 512;
 
-/// The same where one row is asked for.
+/// Maximum number of chunks to visit when only one row is requested.
 const CHUNKS_MAX_OF_ONE: usize = 8;
 
-/// The newest few rows of a series, and what is left.
+/// The newest rows of a series and a summary of the others.
 #[derive(Debug)]
 pub struct Newest {
-    /// In time order, merged.
+    /// Sorted by timestamp and deduplicated.
     pub rows: Rows,
     pub older: Older,
-    /// Rows that were looked at.
+    /// Number of rows decoded during the search.
     pub looked_at: usize,
 }
 
-/// The rows of a series but the newest.
+/// A summary of the rows that are older than those in [`NewestRows`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Older {
-    /// No row is before the one or after the other.
+    /// Inclusive bounds on the timestamps.
     pub time_min: i64,
     pub time_max: i64,
-    /// At most, duplicates counted.
+    /// Upper bound on the row count, including duplicate timestamps.
     pub rows: usize,
 }
 
-/// A generation being looked through.
+/// The state of the backward search in one generation.
 struct Looked<'a> {
     cache: &'a Cache,
     generation: usize,
     list: RowList,
-    /// What reads the chunks that were looked into, up to which address; the last ones first.
+    /// A cursor and end address for each run of chunks decoded so far, last chunk first.
     walks: Vec<(Walk, u32)>,
-    /// The next chunk to look into, where there is one, and the greatest timestamp in it and before.
+    /// The next chunk to visit, if any, and the maximum timestamp in that chunk and all earlier ones.
     before: Option<(u32, i64)>,
 }
 
-/// The newest few rows within `time`, of the fields in `wanted`, of these generations together, the oldest first. `None` when
-/// they are not worth telling apart. `rows`: how many are asked for, as far as that is known.
+/// Returns the newest rows within `time` across `caches` (oldest generation first), with the fields in
+/// `wanted`. `rows` is the number of rows that the query needs, if known.
+///
+/// Returns `None` if the caller should read the whole series instead.
 pub fn newest(
     caches: &[&Cache],
     index: &ActiveIndex,
@@ -73,7 +78,7 @@ pub fn newest(
     let mut seen = Seen::default();
     let mut all: Vec<Looked<'_>> =
         caches.iter().enumerate().map(|(at, cache)| Looked::new(cache, at, position)).collect();
-    // The one that may hold the newest row of those not looked at.
+    // Continue in the generation that may contain the newest unvisited row.
     while let Some((at, time_max)) = all
         .iter()
         .enumerate()
@@ -103,13 +108,13 @@ pub fn newest(
     let mut rows = rows.finish();
     let count = rows.len();
     rows.bring_to_order();
-    // Of one time the last one may not be the one that stays.
+    // With versions, the last row to arrive for a timestamp is not necessarily the winner.
     let is_sure =
         !has_merged && rows.len() == count || caches.iter().all(|cache| cache.versions_kept().is_none());
     is_sure.then_some(Newest { rows, older, looked_at: seen.count })
 }
 
-/// The newest row, where it is found without looking far and no other is as new.
+/// Returns the single newest row if it is near the tail and no other row has the same timestamp.
 fn last(
     caches: &[&Cache],
     index: &ActiveIndex,
@@ -143,8 +148,9 @@ fn last(
     Some(Newest { rows: rows.finish(), older, looked_at })
 }
 
-/// The newest row of a list: the last one, or where rows came out of order one of the last chunks; `None` where it is neither,
-/// or not alone.
+/// Returns the newest row of a list. This is the last row unless rows arrived out of order, in which case the
+/// last few chunks are searched. Returns `None` if the search limit is reached or the newest timestamp is not
+/// unique.
 fn newest_of<'a>(cache: &'a Cache, list: &RowList, looked_at: &mut usize) -> Option<Row<'a>> {
     if !list.is_out_of_order() {
         *looked_at += 1;
@@ -178,25 +184,25 @@ fn newest_of<'a>(cache: &'a Cache, list: &RowList, looked_at: &mut usize) -> Opt
     None
 }
 
-/// A row as it stands in a cache.
+/// A cached row with its values still encoded.
 #[derive(Default, Clone, Copy)]
 struct Row<'a> {
     time: i64,
-    /// Grows with the order in which rows came.
+    /// Sort key that gives the arrival order.
     arrival: (usize, Reverse<usize>, usize),
     shape: ShapePosition,
     values: &'a [u8],
 }
 
-/// The rows that were looked at.
+/// Accumulates the newest rows found so far.
 #[derive(Default)]
 struct Seen<'a> {
     count: usize,
-    /// Chunks that were passed over.
+    /// Number of chunks skipped.
     passed: usize,
-    /// The newest ones, the oldest of them first.
+    /// The newest rows, in ascending timestamp order.
     newest: [Row<'a>; NEWEST_ROWS],
-    /// First and last timestamp of all others.
+    /// Minimum and maximum timestamp of all other rows.
     span: Option<(i64, i64)>,
 }
 
@@ -208,7 +214,7 @@ impl<'a> Seen<'a> {
         if !is_full || row.time > newest[0].time {
             left = std::mem::replace(&mut newest[0], row);
             let mut at = 0;
-            // Places not yet taken stay in front.
+            // Unused slots stay at the front.
             let first = NEWEST_ROWS.saturating_sub(self.count);
             while at + 1 < NEWEST_ROWS && (at < first || newest[at].time > newest[at + 1].time) {
                 newest.swap(at, at + 1);
@@ -225,13 +231,14 @@ impl<'a> Seen<'a> {
         self.span = Some((min.min(span.0), max.max(span.1)));
     }
 
-    /// The timestamp from which on a row is one of the newest.
+    /// Returns the timestamp of the oldest candidate, once all slots are filled.
     fn newest_from(&self) -> Option<i64> {
         (self.count >= NEWEST_ROWS).then_some(self.newest[0].time)
     }
 }
 
-/// `newest_from`: rows from there on are told apart, and may be more than few.
+/// Summarizes the rows before `newest_from`. All rows at or after that timestamp are returned to the caller,
+/// even if there are more than `NEWEST_ROWS`.
 fn older(
     all: &[Looked<'_>],
     seen: &Seen<'_>,
@@ -244,7 +251,7 @@ fn older(
     let behind = behind.map(|(min, max)| (min.max(time.start), max.min(time.end - 1)));
     let seen = seen.span.filter(|(min, _)| *min < newest_from);
     let (time_min, time_max) =
-        behind.chain(seen).reduce(|all, span| (all.0.min(span.0), all.1.max(span.1)))?;
+        behind.chain(seen).reduce(|acc, span| (acc.0.min(span.0), acc.1.max(span.1)))?;
     let time_max = time_max.min(newest_from - 1);
     (time_min <= time_max).then_some(Older { time_min, time_max, rows })
 }
@@ -262,7 +269,8 @@ impl<'a> Looked<'a> {
         }
     }
 
-    /// Short chunks stand at the list's start, and are read from there.
+    /// Decodes or skips the chunk at `address`. Short chunks have no back pointer, so they are decoded
+    /// together from the head of the list.
     fn look_into(&mut self, address: u32, time: TimeRange, seen: &mut Seen<'a>) {
         let (cache, list) = (self.cache, self.list);
         let walk = match cache.long_chunk(list, address) {
@@ -294,7 +302,7 @@ impl<'a> Looked<'a> {
         });
     }
 
-    /// The rows of what was looked into, in order of arrival.
+    /// Pushes the rows of all decoded chunks to `rows`, in arrival order.
     fn read(&self, within: TimeRange, rows: &mut Transposed<'_>) {
         for (walk, address) in self.walks.iter().rev() {
             self.cache.walk_up_to(*walk, *address, within, |shape, timestamp, values| {
@@ -385,12 +393,20 @@ mod tests {
         assert_eq!(newest_times((0..20).chain([5]), 1), Some((vec![19], short)), "all chunks are short");
         let before = Older { rows: 2_600 - 1, ..alone };
         let late = || (0..1_000).chain(100..900).chain(100..900);
-        assert_eq!(newest_times(late(), 1), Some((vec![999], before)), "some chunks before the last row");
+        assert_eq!(
+            newest_times(late(), 1),
+            Some((vec![999], before)),
+            "newest row is a few chunks before the tail"
+        );
         let others = |times: &mut dyn Iterator<Item = i64>| newest_times(times, 1).expect("found").0;
         let far = (0..10).flat_map(|_| 100..900);
-        assert_eq!(others(&mut (0..1_000).chain(far)), [996, 997, 998, 999], "far before the last row");
-        assert_eq!(others(&mut (0..1_000).chain([999])), [997, 998, 999], "twice");
-        assert_eq!(others(&mut late().chain([999])), [997, 998, 999], "twice, in two chunks");
+        assert_eq!(
+            others(&mut (0..1_000).chain(far)),
+            [996, 997, 998, 999],
+            "newest row is far from the tail"
+        );
+        assert_eq!(others(&mut (0..1_000).chain([999])), [997, 998, 999], "duplicate timestamp");
+        assert_eq!(others(&mut late().chain([999])), [997, 998, 999], "duplicate timestamp in another chunk");
     }
 
     #[test]

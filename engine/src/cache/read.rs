@@ -1,4 +1,4 @@
-//! Reading the rows of a series: all of them, those within a span of time, or some and later more.
+//! Reads the cached rows of a series, either in one call or incrementally.
 
 use super::late::Late;
 use super::scattered::{Place, Scattered};
@@ -12,47 +12,48 @@ use crate::model::varint::{take_varints, unzigzag};
 use crate::model::{Rows, TimeRange, Version};
 use crate::prefetch::prefetch;
 
-/// Rows that room is made for when only a part of a series' rows is read.
+/// Initial row capacity when a read covers only part of the cache's time range.
 const ROWS_OF_A_PART: usize = 256;
 
-/// Fewest rows that are read alone, since a second one is often asked for; and how many times as many there must be.
+/// A read of a series' first rows covers at least `FIRST_ROWS_MIN` rows, because queries often need more than
+/// one. It is only worthwhile if the series has `FIRST_FACTOR` times as many.
 const FIRST_ROWS_MIN: usize = 16;
 const FIRST_FACTOR: usize = 4;
 
-/// Rows read on between two looks at who else waits: some 50 µs of ten fields.
+/// Rows decoded between chances to yield. Takes about 50 µs with ten fields.
 const ROWS_OF_A_STEP: usize = 1_000;
 
-/// Rows found on, where they are out of order: some 50 µs.
+/// Out-of-order rows located per step. Takes about 50 µs.
 const ROWS_FOUND_IN_A_STEP: usize = 5_000;
 
-/// Nanoseconds, about, that bringing a value to its column takes.
+/// Estimated nanoseconds to decode one value into its column.
 const READ_NS: u64 = 6;
 
-/// The same for finding a row out of order.
+/// Estimated nanoseconds to locate one out-of-order row.
 const FOUND_NS: u64 = 15;
 
-/// The same for a value whose row is read, moved to its place and perhaps merged away there.
+/// Estimated nanoseconds per value to move a decoded row into order and deduplicate it.
 const MOVED_NS: u64 = 10;
 
-/// Rows out of order that are read at once if they are only a little late.
+/// Maximum number of out-of-order rows to read in one pass through a `ReorderBuffer`.
 const LATE_AT_ONCE_MAX: usize = ROWS_OF_A_STEP;
 
-/// Rows out of order that are read and ordered at once: half a millisecond of ten fields.
+/// Maximum number of out-of-order rows to read and sort without yielding. Takes about 0.5 ms with ten fields.
 const ORDERED_AT_ONCE_MAX: usize = 2_048;
 
-/// What is read of a series: rows within a span of time, of some fields (`None`: of all).
+/// The time range and fields to read from a series. `None` selects all times or all fields.
 #[derive(Debug, Clone, Copy)]
 pub struct Part<'a> {
     pub time: Option<TimeRange>,
     pub wanted: Option<&'a [Vec<u8>]>,
-    /// Rows come with their versions, where the cache keeps them; else they may.
+    /// Requests version columns if the cache tracks versions. They may be returned even if this is false.
     pub with_versions: bool,
 }
 
 impl<'a> Part<'a> {
     pub const ALL: Part<'static> = Part { time: None, wanted: None, with_versions: false };
 
-    /// Rows within `time` without their versions.
+    /// Selects the rows within `time`, without requesting versions.
     pub fn of(time: TimeRange, wanted: Option<&'a [Vec<u8>]>) -> Self {
         Self { time: Some(time), wanted, with_versions: false }
     }
@@ -62,18 +63,18 @@ impl<'a> Part<'a> {
     }
 }
 
-/// How far reading a list has come. What is deleted meanwhile is still read.
+/// The state of an incremental read of a row list. Rows deleted after the read began are still returned.
 #[derive(Debug, Clone, Copy)]
 pub struct Walk {
     list: RowList,
     /// The next chunk, if there is one.
     address: Option<u32>,
     state: RowState,
-    /// Whether the order of the rows is found before they are read.
+    /// Whether all rows are located and sorted before their values are decoded.
     is_scattered: bool,
-    /// Whether rows may be of one time: only then do versions tell which stays, and reading them takes much longer.
+    /// Whether timestamps may repeat. Versions are slow to read and are only needed in that case.
     has_overwrites: bool,
-    /// Of scattered rows: those found, and those of them that are not read yet.
+    /// When `sorts_first` is set, the number of rows located and how many of those are not yet decoded.
     found: u32,
     unread: u32,
     ordering_ns: u64,
@@ -82,25 +83,24 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// Whether all rows are read; they are in time order then, and merged.
+    /// Returns whether all rows have been read. They are then sorted by timestamp and deduplicated.
     pub fn is_at_end(&self) -> bool {
         self.address.is_none() && self.unread == 0
     }
 
-    /// Nanoseconds, about, that all of it took since this was last asked.
+    /// Returns the estimated nanoseconds of work done since the previous call.
     pub fn take_spent_ns(&mut self) -> u64 {
         let spent = self.reading_ns + self.found_ns();
         spent - std::mem::replace(&mut self.told_ns, spent)
     }
 
-    /// Nanoseconds, about, that rows out of order took beyond the reading of those that are there: to find them, and their
-    /// order, and to merge those of one time.
+    /// Returns the estimated extra nanoseconds spent locating, sorting and deduplicating out-of-order rows.
     pub fn found_ns(&self) -> u64 {
         FOUND_NS * u64::from(self.found) + self.ordering_ns
     }
 }
 
-/// What a row's time is a difference to.
+/// State of the delta-of-delta timestamp decoder.
 #[derive(Debug, Clone, Copy)]
 struct RowState {
     time: i64,
@@ -108,33 +108,33 @@ struct RowState {
     starts_anew: bool,
 }
 
-/// What the head of a long chunk tells beyond its span.
+/// The decoded header of a long chunk.
 pub(super) struct LongHead {
     pub before: u32,
     pub time_max_before: i64,
-    /// Least and greatest timestamp, once it is full.
+    /// Minimum and maximum timestamp, if the chunk is full.
     pub span: Option<(i64, i64)>,
 }
 
-/// A chunk of a list, without its head.
+/// A view of one chunk of a row list.
 struct Chunk<'a> {
     rows: &'a [u8],
     next: Option<u32>,
     is_long: bool,
-    /// Least and greatest timestamp of a long one that is full.
+    /// Minimum and maximum timestamp, if this is a full long chunk.
     span: Option<(i64, i64)>,
 }
 
 impl Chunk<'_> {
-    /// Whether it may hold rows within `time`.
+    /// Returns whether the chunk may contain rows within `time`.
     fn may_hold(&self, time: TimeRange) -> bool {
         self.span.is_none_or(|(min, max)| min < time.end && max >= time.start)
     }
 }
 
 impl Cache {
-    /// A part of the rows of a series in time order, merged; `None` when there is none. Rows in which every wanted field is
-    /// absent are left in.
+    /// Returns the selected rows of a series, sorted by timestamp and deduplicated, or `None` if there are
+    /// none. Rows that have none of the selected fields are included.
     pub fn read(&self, index: &ActiveIndex, position: SeriesPosition, part: Part<'_>) -> Option<Rows> {
         let count = self.row_count(position);
         if count == 0 {
@@ -143,7 +143,7 @@ impl Cache {
         let (list, time) = (self.lists[position], part.time.unwrap_or(TimeRange::ALL));
         let rows = Transposed::new(index.shapes(), part.wanted, self.room_for(count, time));
         let (mut rows, mut found) = (rows.with_versions(self.numbered(part, false)), 0);
-        // Most of what a row costs are its values.
+        // Filter by time first, because decoding the values is most of the cost.
         self.each_row(list, Some(time), |shape, timestamp, values| {
             if time.contains(timestamp) {
                 rows.push(shape, timestamp, values);
@@ -160,27 +160,27 @@ impl Cache {
         (!rows.is_empty()).then_some(rows)
     }
 
-    /// The versions of batches by their numbers, where rows are to be read with them.
+    /// Returns the batch versions, indexed by batch number, if this read needs versions.
     fn numbered(&self, part: Part<'_>, has_overwrites: bool) -> Option<&[Version]> {
         let is_needed = self.keeps_versions && (part.with_versions || has_overwrites);
         is_needed.then_some(self.numbered.as_slice())
     }
 
-    /// From the first row again, and ready for overwrites; the time that was spent stays.
+    /// Returns a cursor at the first row that expects overwrites. Keeps the work counters.
     fn walk_anew(&self, walk: &Walk) -> Walk {
         let Walk { ordering_ns, reading_ns, told_ns, .. } = *walk;
         Walk { has_overwrites: true, ordering_ns, reading_ns, told_ns, ..self.walk(walk.list) }
     }
 
-    /// Rows that room is made for, of a list of so many.
+    /// Returns the row capacity to reserve when reading `time` from a list of `count` rows.
     fn room_for(&self, count: usize, time: TimeRange) -> usize {
         let span = self.time_range();
         let is_all = time.start <= span.start && span.end <= time.end;
         if is_all { count } else { count.min(ROWS_OF_A_PART) }
     }
 
-    /// A time up to which a series has `rows` rows or a few more of those within `time`: to read these alone. `None` when
-    /// it has not many others.
+    /// Returns a timestamp such that at least `rows` rows within `time` are at or before it, so that the
+    /// caller can read only those. Returns `None` if the series is too short for that to pay off.
     pub fn time_of_first(&self, position: SeriesPosition, time: TimeRange, rows: usize) -> Option<i64> {
         let rows = rows.max(FIRST_ROWS_MIN);
         if self.row_count(position) / FIRST_FACTOR <= rows {
@@ -198,19 +198,19 @@ impl Cache {
         (count == rows).then_some(until)
     }
 
-    /// Whether the rows of a series are out of order, and too many to be [`read`](Self::read) at once.
+    /// Returns whether a series is out of order and too long to sort in a single [`read`](Self::read).
     pub fn is_long_to_order(&self, position: SeriesPosition) -> bool {
         let list = self.lists.get(position);
         list.is_some_and(|list| list.is_out_of_order() && list.rows() > ORDERED_AT_ONCE_MAX)
     }
 
-    /// Asks for the list of a series.
+    /// Prefetches the list entry of a series.
     #[inline]
     pub fn prefetch_list(&self, position: SeriesPosition) {
         self.lists.prefetch(position);
     }
 
-    /// Asks for the first and the last rows of a series, whose list was asked for before.
+    /// Prefetches the first and last chunks of a series. Call [`prefetch_list`](Self::prefetch_list) first.
     #[inline]
     pub fn prefetch_rows(&self, position: SeriesPosition) {
         let Some(list) = self.lists.get(position) else { return };
@@ -221,7 +221,8 @@ impl Cache {
         }
     }
 
-    /// Begins to read a part of the rows of a series, over those read before; `None` when it has no rows.
+    /// Starts an incremental read into `buffer`, replacing its contents. Returns `None` if the series has no
+    /// rows.
     pub fn begin_reading(
         &self,
         index: &ActiveIndex,
@@ -247,8 +248,10 @@ impl Cache {
         Some(walk)
     }
 
-    /// Reads on for a while. Runs of rows that came late are moved to their places, unless too many rows would be: then it
-    /// begins anew. So it does at the first overwrite, where versions decide.
+    /// Performs one bounded step of an incremental read.
+    ///
+    /// Late runs are moved into order in place. The read restarts if that would move too many rows, or if it
+    /// finds the first overwrite and needs versions to resolve it.
     pub fn read_on(&self, index: &ActiveIndex, walk: &mut Walk, part: Part<'_>, reused: &mut ReusedRows) {
         if walk.is_scattered {
             return self.read_scattered(index, walk, part, reused);
@@ -257,7 +260,7 @@ impl Cache {
         let order = if is_ordered { Order::ByTime } else { Order::Any };
         let numbered = self.numbered(part, walk.has_overwrites);
         let mut rows = reused.go_on(index.shapes(), part.wanted, order).with_versions(numbered);
-        // Of many rows of one time next to nothing is left: they take their time all the same.
+        // Count input rows, because duplicates take time even though they add no output rows.
         let (before, mut count) = (rows.len(), 0);
         while count < ROWS_OF_A_STEP
             && self.walk_chunk(walk, part.time, |shape, time, values| {
@@ -286,7 +289,8 @@ impl Cache {
         }
     }
 
-    /// Reads all rows if none is more than a little late, and versions have nothing to decide; else some, in any order, and answers false.
+    /// Tries to read all rows in one pass through a `ReorderBuffer`. Returns false, leaving partial and
+    /// unsorted output, if a row is too late or an overwrite must be resolved by version.
     fn read_late(
         &self,
         index: &ActiveIndex,
@@ -313,8 +317,8 @@ impl Cache {
         is_whole && !walk.has_overwrites
     }
 
-    /// [`read_on`](Self::read_on) for rows anywhere: finds all of them and their order, then reads them. Moving what stands in columns
-    /// would cost several times as much.
+    /// Implements [`read_step`](Self::read_step) for rows in arbitrary order. Locates and sorts all rows
+    /// before decoding them, because reordering decoded columns would cost several times as much.
     fn read_scattered(&self, index: &ActiveIndex, walk: &mut Walk, part: Part<'_>, reused: &mut ReusedRows) {
         if walk.address.is_some() {
             let until = walk.found as usize + ROWS_FOUND_IN_A_STEP;
@@ -345,7 +349,7 @@ impl Cache {
         reused.take_back(rows);
     }
 
-    /// Notes where the rows of the walk's next chunk lie.
+    /// Records the locations of the rows in the cursor's next chunk.
     fn find_in_chunk(&self, walk: &mut Walk, part: Part<'_>, scattered: &mut Scattered) {
         let Some(address) = walk.address else { return };
         let chunk = self.chunk_of(&walk.list, address);
@@ -367,7 +371,7 @@ impl Cache {
         }
     }
 
-    /// The rows of a list in order of arrival; some outside `time` (`None`: all are meant) may be left out.
+    /// Calls `row` for each row of a list in arrival order. Rows outside `time`, if given, may be skipped.
     #[inline]
     pub(super) fn each_row<'a>(
         &'a self,
@@ -379,7 +383,7 @@ impl Cache {
         while self.walk_chunk(&mut walk, time, &mut row) {}
     }
 
-    /// Reads a list from the walk's chunk to the one at `last`; some rows outside `time` may be left out.
+    /// Reads from the cursor's chunk through the chunk at address `last`. Rows outside `time` may be skipped.
     pub(super) fn walk_up_to<'a>(
         &'a self,
         mut walk: Walk,
@@ -395,7 +399,7 @@ impl Cache {
         }
     }
 
-    /// What reads a long chunk of a list, with its head; `None` for a short one.
+    /// Returns a cursor at a long chunk and the chunk's header, or `None` for a short chunk.
     pub(super) fn long_chunk(&self, list: RowList, address: u32) -> Option<(Walk, LongHead)> {
         let bytes = self.chunk(address);
         if le_u32(bytes, 4) & LONG == 0 {
@@ -406,14 +410,15 @@ impl Cache {
         Some((walk, LongHead { before: le_u32(bytes, 8), time_max_before: le_i64(bytes, 16), span }))
     }
 
-    /// Shape and values of the row that came last.
+    /// Returns the shape and values of the most recently appended row.
     pub(super) fn last_row(&self, list: &RowList) -> (ShapePosition, &[u8]) {
         let mut row = &self.chunk(list.tail)[list.last_row as usize..list.tail_used as usize];
         let (shape, _, values) = next_row(&mut row, &mut self.first_state());
         (shape, values)
     }
 
-    /// The greatest timestamp of a list, the least there is of an empty one; `tail` is its [`tail_span`](Self::tail_span).
+    /// Returns the maximum timestamp of a list, or `i64::MIN` if it is empty. `tail` is the list's
+    /// [`tail_span`](Self::tail_span).
     pub(super) fn time_max_of(&self, list: &RowList, tail: Option<(i64, i64)>) -> i64 {
         if !list.is_out_of_order() {
             return if list.rows() == 0 { i64::MIN } else { list.last_time };
@@ -448,7 +453,8 @@ impl Cache {
         RowState { time: self.base_time, step: 0, starts_anew: true }
     }
 
-    /// Reads one chunk of rows, unless none of them is within `time`; false where no more can be.
+    /// Reads the next chunk, or skips it if it is outside `time`. Returns false if no chunk that could match
+    /// remains.
     #[inline]
     pub(super) fn walk_chunk<'a>(
         &'a self,
@@ -490,7 +496,8 @@ impl Cache {
         }
     }
 
-    /// The least and the greatest timestamp in the list's tail; `None` when it is no long chunk.
+    /// Returns the minimum and maximum timestamp in the list's tail chunk, or `None` if the tail is a short
+    /// chunk.
     pub(super) fn tail_span(&self, list: &RowList) -> Option<(i64, i64)> {
         if !list.has_long_tail() {
             return None;
@@ -512,8 +519,8 @@ fn rows_of<'a>(mut rows: &'a [u8], state: &mut RowState, mut row: impl FnMut(Sha
 
 #[inline]
 fn next_row<'a>(rows: &mut &'a [u8], state: &mut RowState) -> (ShapePosition, i64, &'a [u8]) {
-    let [shape, change, length] = take_varints(rows).expect("BUG: a row of the cache is cut");
-    state.step = state.step.wrapping_add(unzigzag(change));
+    let [shape, delta_of_delta, length] = take_varints(rows).expect("BUG: truncated row in the cache");
+    state.step = state.step.wrapping_add(unzigzag(delta_of_delta));
     state.time = state.time.wrapping_add(state.step);
     if state.starts_anew {
         state.step = 0;

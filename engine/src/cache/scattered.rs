@@ -1,24 +1,24 @@
-//! Where the rows of a series lie that came out of order.
+//! Sorts the out-of-order rows of a series by reference, before their values are decoded.
 
 use std::ops::Range;
 
 use crate::index::active::ShapePosition;
 use crate::model::TimeOrder;
 
-/// A row of a cache: its shape, and its values within a chunk.
+/// The shape of a cached row and the location of its values.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
     pub shape: ShapePosition,
     pub chunk: u32,
-    /// From the chunk's beginning.
+    /// Offset from the start of the chunk.
     pub start: u32,
     pub length: u32,
 }
 
-/// Rows whose memory is kept for the next series: 7 MB.
+/// Maximum number of rows whose buffers are retained for the next series (7 MB).
 const ROWS_KEPT: usize = 1 << 18;
 
-/// Rows in order of arrival, and the order of their times.
+/// Row timestamps and locations in arrival order, and the permutation that sorts them.
 #[derive(Debug, Default)]
 pub(super) struct Scattered {
     times: Vec<i64>,
@@ -27,7 +27,7 @@ pub(super) struct Scattered {
 }
 
 impl Scattered {
-    /// Begins anew, with room for so many rows.
+    /// Clears the rows and reserves capacity for `rows` new ones.
     pub fn begin(&mut self, rows: usize) {
         self.clear();
         self.times.reserve(rows);
@@ -43,7 +43,7 @@ impl Scattered {
         self.order.clear();
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the memory in use, in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<i64>() * self.times.capacity()
             + size_of::<Place>() * self.places.capacity()
@@ -56,7 +56,8 @@ impl Scattered {
         self.places.push(place);
     }
 
-    /// Goes on bringing them to order for a while, after the last one: the nanoseconds, about, that it took.
+    /// Performs one step of the sort and returns its estimated cost in nanoseconds. All rows must have been
+    /// pushed.
     pub fn order_on(&mut self) -> u64 {
         self.order.step(&self.times)
     }
@@ -65,7 +66,7 @@ impl Scattered {
         self.order.is_whole(self.times.len())
     }
 
-    /// Rows by their place in the order of times, those of one time in order of arrival.
+    /// Iterates over a range of the sorted rows. Rows with equal timestamps are in arrival order.
     pub fn part(&self, rows: Range<usize>) -> impl Iterator<Item = (i64, Place)> {
         self.order.positions()[rows].iter().map(|&at| (self.times[at as usize], self.places[at as usize]))
     }
@@ -78,14 +79,15 @@ mod tests {
     use crate::model::batch::put_value;
     use crate::model::{BatchBuilder, FieldType, Rows, SeriesKey, TimeRange, Value};
 
-    /// 20,000 rows in pieces of ten, every second piece late by up to 400 rows, each hundredth row written twice.
+    /// Builds 20,000 rows in runs of ten. Every second run is up to 400 rows late, and every hundredth row is
+    /// written twice.
     fn cache() -> (ActiveIndex, Cache) {
         let mut pieces: Vec<i64> = (0..2_000).collect();
         pieces.sort_by_key(|piece| if piece % 2 == 0 { *piece } else { piece + piece % 40 });
         cache_of(pieces.into_iter().flat_map(|piece| piece * 10..piece * 10 + 10))
     }
 
-    /// Fields `a` and, in rows of even times, `b`.
+    /// Builds a series in which every row has field `a` and rows with even timestamps also have `b`.
     fn cache_of(times: impl Iterator<Item = i64>) -> (ActiveIndex, Cache) {
         let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
         let key = SeriesKey::build(b"m", &[]);
@@ -110,12 +112,12 @@ mod tests {
     #[test]
     fn rows_out_of_order_that_are_read_in_steps_equal_those_read_at_once() {
         let (index, cache) = cache();
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("it was written");
+        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
         let all = cache
             .read(&index, position, Part::of(TimeRange::new(0, i64::MAX), None))
             .expect("there are rows");
         assert_eq!(all.times, (0..20_000).collect::<Vec<_>>());
-        assert_eq!(all.columns[0].get(107), Some(Value::Integer(215)), "the later one of a time");
+        assert_eq!(all.columns[0].get(107), Some(Value::Integer(215)), "the later write should win");
         let mut reused = ReusedRows::default();
         for _ in 0..2 {
             let mut walk =
@@ -125,7 +127,7 @@ mod tests {
                 cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
                 steps += 1;
             }
-            assert!(steps > 20, "it gives way in between: {steps}");
+            assert!(steps > 20, "read took only {steps} steps");
             assert_eq!(*reused, all);
         }
     }
@@ -135,25 +137,25 @@ mod tests {
         let run = |at: i64| 150 * at..150 * (at + 1);
         let (index, cache) =
             cache_of((0..40).flat_map(|at| [4 * at, 4 * at + 2, 4 * at + 3, 4 * at + 1]).flat_map(run));
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("it was written");
+        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
         let all = cache.read(&index, position, Part::ALL).expect("there are rows");
         assert_eq!(all.times, (0..24_000).collect::<Vec<_>>());
         let mut reused = ReusedRows::default();
         let mut walk = cache.begin_reading(&index, position, Part::ALL, &mut reused).expect("there are rows");
         let mut steps = 1;
-        assert!(!reused.is_empty(), "rows are read from the first step on");
+        assert!(!reused.is_empty(), "the first step should produce rows");
         while !walk.is_at_end() {
             cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
             steps += 1;
         }
-        assert!(steps > 10, "it gives way in between: {steps}");
+        assert!(steps > 10, "read took only {steps} steps");
         assert_eq!(*reused, all);
     }
 
     #[test]
     fn rows_of_one_time_count_as_work_though_one_is_left_of_them() {
         let (index, cache) = cache_of((0..20_000).map(|_| 8));
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("it was written");
+        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
         let mut reused = ReusedRows::default();
         let mut walk = cache.begin_reading(&index, position, Part::ALL, &mut reused).expect("there are rows");
         while !walk.is_at_end() {
@@ -168,7 +170,7 @@ mod tests {
     #[test]
     fn of_rows_out_of_order_those_within_a_span_are_read_in_steps() {
         let (index, cache) = cache();
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("it was written");
+        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
         let mut reused = ReusedRows::default();
         for (start, end) in [(0, 1), (104, 108), (5_000, 15_000), (19_999, 30_000), (20_000, 30_000)] {
             let span = TimeRange::new(start, end);
@@ -185,12 +187,12 @@ mod tests {
         }
     }
 
-    /// Each time is there several times over, one of them more often than rows are read in a step.
+    /// Every timestamp repeats, and one repeats more often than the number of rows per step.
     #[test]
     fn many_rows_anywhere_are_ordered_and_merged_in_short_steps_and_half_way_may_be_given_up() {
         let anywhere = (0..100_000).map(|row: i64| row * 7_919 % 40_009);
         let (index, cache) = cache_of(anywhere.chain((0..2_500).map(|_| 77)));
-        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("it was written");
+        let position = index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is indexed");
         let all = cache.read(&index, position, Part::ALL).expect("there are rows");
         assert_eq!(all.len(), 40_009);
         let mut reused = ReusedRows::default();
@@ -211,7 +213,7 @@ mod tests {
         assert!(rows == all);
         for steps in [5, steps / 3, steps / 2, steps - 1] {
             read(steps);
-            assert!(read(usize::MAX).1 == all, "after {steps} steps that led nowhere");
+            assert!(read(usize::MAX).1 == all, "after abandoning a read at step {steps}");
         }
     }
 }

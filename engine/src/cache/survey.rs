@@ -1,5 +1,6 @@
-//! What the rows of a series are like, found before they are read: of how many times they are, and how many fields they have.
-//! It tells how to divide their time so that each part can be held in columns.
+//! Collects the timestamps and shapes of a series' rows without decoding their values.
+//!
+//! Callers use them to split the time range into parts that each fit in memory as columns.
 
 use super::Cache;
 use super::read::Walk;
@@ -7,14 +8,14 @@ use crate::index::active::{SeriesPosition, ShapePosition};
 use crate::limits::{CELLS_MAX, rows_max};
 use crate::model::TimeRange;
 
-/// See the head of this file.
+/// The timestamps and distinct shapes of a series' rows.
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// Of each row, in order of arrival.
+    /// One timestamp per row, in arrival order.
     pub times: Vec<i64>,
-    /// Shapes of the rows, each once.
+    /// The distinct shapes of the rows.
     pub shapes: Vec<ShapePosition>,
-    /// By shape position, whether it is listed.
+    /// Whether each shape position is in `shapes`.
     is_listed: Vec<bool>,
 }
 
@@ -29,20 +30,21 @@ impl Survey {
     }
 }
 
-/// Rows that can be held in columns together, of which each has `widest` fields at most, and all together `width`.
+/// Returns how many rows fit in one set of columns, given `width` distinct fields in total and at most
+/// `widest` fields per row.
 pub fn rows_together(width: usize, widest: usize) -> usize {
-    // Each row may bring its own fields.
+    // In the worst case, no two rows share a field.
     rows_max(width).max((CELLS_MAX / widest.max(1)).isqrt())
 }
 
 impl Cache {
-    /// Begins to look at the rows of a series; `None` when it has none.
+    /// Returns a cursor for [`row_stats_step`](Self::row_stats_step), or `None` if the series has no rows.
     pub fn begin_survey(&self, position: SeriesPosition) -> Option<Walk> {
         let list = self.lists.get(position).filter(|list| list.rows() > 0)?;
         Some(self.walk(*list))
     }
 
-    /// Looks at some more rows, of those within `time`; whether there may be others.
+    /// Adds the next chunk's rows within `time` to `stats`. Returns whether more rows may remain.
     pub fn survey_on(&self, walk: &mut Walk, time: TimeRange, survey: &mut Survey) -> bool {
         self.walk_chunk(walk, Some(time), |shape, timestamp, _| {
             if time.contains(timestamp) {

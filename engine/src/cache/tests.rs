@@ -1,4 +1,4 @@
-//! What a cache holds equals a map written point by point, whatever the order.
+//! Checks the cache against a simple map, with points written in any order.
 
 use super::*;
 use crate::model::batch::put_value;
@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 type Point = (u8, i64, Vec<(u8, i64)>);
 
-/// Field 0 float, 1 integer, 2 string, 3 boolean, 4 unsigned; the name follows the type.
+/// Returns a value of type `kind`: 0 float, 1 integer, 2 string, 3 boolean, 4 unsigned. Each type has its own
+/// field name.
 fn value(kind: u8, seed: i64) -> Value {
     match kind {
         0 => Value::Float(seed as f64 / 3.0),
@@ -51,7 +52,7 @@ fn point() -> impl Strategy<Value = Point> {
     (0u8..4, prop_oneof![0i64..40, any::<i64>()], fields)
 }
 
-/// Rows read in steps, of a span, and the newest alone are those of `want`.
+/// Checks incremental, time-range and newest-row reads against `want`.
 fn check_parts(
     cache: &Cache,
     index: &ActiveIndex,
@@ -88,7 +89,7 @@ fn check_parts(
 }
 
 proptest! {
-    /// What is read equals a map written point by point, with deletes in between.
+    /// Reads match a map that received the same writes and deletes.
     #[test]
     fn rows_read_back_merged_and_in_order(
         steps in prop::collection::vec(
@@ -132,7 +133,7 @@ proptest! {
             if let Some(position) = index.find(key.hash(), &key.0) {
                 check_parts(&cache, &index, position, &want)?;
             }
-            // A half-open range cannot hold the last instant.
+            // A half-open range cannot include `i64::MAX`.
             want.remove(&i64::MAX);
             prop_assert_eq!(rows.times.clone(), want.keys().copied().collect::<Vec<_>>());
             for (at, row) in want.values().enumerate() {
@@ -145,7 +146,7 @@ proptest! {
 }
 
 proptest! {
-    /// Rows in runs that begin anywhere, as many as make chunks long.
+    /// Writes runs with random start times, enough of them to produce long chunks.
     #[test]
     fn a_long_chunk_tells_the_least_and_the_greatest_time_in_it(
         runs in prop::collection::vec((-500i64..500, 1i64..60), 1..40),
@@ -167,7 +168,7 @@ proptest! {
 
 #[test]
 fn rows_out_of_order_are_read_with_versions_only_where_one_overwrites_another() {
-    // A little late among few, far among few, and behind many.
+    // Covers a slightly late row and a very late row in short series, and a late row in a long series.
     for (count, late) in [(10, 16), (500, 2), (3_000, 5_900)] {
         for overwrites in [false, true] {
             let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
@@ -185,7 +186,7 @@ fn rows_out_of_order_are_read_with_versions_only_where_one_overwrites_another() 
                 cache.read_on(&index, &mut walk, Part::ALL, &mut reused);
             }
             for rows in [reused.into_rows(), cache.read(&index, 0, Part::ALL).expect("rows")] {
-                let at = rows.times.binary_search(&time).expect("its time");
+                let at = rows.times.binary_search(&time).expect("timestamp is present");
                 let stays = Value::Integer(if overwrites { 9 } else { 5 });
                 assert_eq!(
                     (rows.columns[0].get(at), rows.has_versions()),

@@ -1,4 +1,4 @@
-//! Rows of a cache, shape and values, on their way into columns.
+//! Transposes cached rows into columns.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -15,18 +15,21 @@ use crate::model::batch::value_length;
 use crate::model::varint::{take_varint, unzigzag};
 use crate::model::{Column, ColumnData, Field, FieldType, Rows, Version, versions};
 
-/// Cells that rows fill at most which are moved to their places in columns, and bytes of the values they came as.
+/// Limits on the cells and encoded value bytes of rows that are reordered after being decoded.
 const MOVED_CELLS_MAX: usize = 2 * CELLS_MAX;
 const MOVED_BYTES_MAX: usize = 2 * PIECE_BYTES_MAX;
 
-/// Rows of one series after the other in the same columns, as long as they are of one shape. Of many rows of a series those
-/// that are whole can be taken away piece by piece: columns have room for every field in every row.
+/// The output buffer of incremental reads. Its columns are reused from one series to the next as long as the
+/// shape stays the same.
+///
+/// Every column has a slot for every row, so a long series is split into parts to bound memory use. The
+/// caller can take completed parts while the read continues.
 #[derive(Debug, Default)]
 pub struct ReusedRows {
-    /// Those before `rows`, in time order and merged.
+    /// Completed parts that precede `rows`, sorted and deduplicated.
     pieces: VecDeque<Rows>,
     pub(super) rows: Rows,
-    /// Of a series whose rows are out of order.
+    /// Used only when the series' rows are out of order.
     pub(super) scattered: Scattered,
     layout: Layout,
     capacity: usize,
@@ -35,14 +38,14 @@ pub struct ReusedRows {
 impl std::ops::Deref for ReusedRows {
     type Target = Rows;
 
-    /// The rows behind all pieces.
+    /// Returns the rows that follow the completed parts.
     fn deref(&self) -> &Rows {
         &self.rows
     }
 }
 
 impl ReusedRows {
-    /// Begins a series of so many rows.
+    /// Resets the buffer for a series with about `capacity` rows.
     pub(super) fn begin(&mut self, capacity: usize) {
         self.pieces.clear();
         self.rows.times.clear();
@@ -60,13 +63,14 @@ impl ReusedRows {
         self.begin(self.capacity);
     }
 
-    /// Begins the series anew, whose so many rows are out of order.
+    /// Restarts the current series in order to locate and sort its `rows` rows first.
     pub(super) fn begin_scattered(&mut self, rows: usize) {
         self.begin_anew();
         self.scattered.begin(rows);
     }
 
-    /// To take more rows of the series.
+    /// Moves the buffer's contents into a transposer that appends more rows. Return them with
+    /// [`take_back`](Self::take_back).
     pub(super) fn go_on<'a>(
         &mut self,
         shapes: &'a [Rc<Shape>],
@@ -92,12 +96,12 @@ impl ReusedRows {
         }
     }
 
-    /// See [`Rows::forget_versions`]. For the last rows of a series.
+    /// Applies [`Rows::strip_versions`] to the rows that follow the completed parts.
     pub fn forget_versions(&mut self, settled: &Range<Version>) {
         self.rows.forget_versions(settled);
     }
 
-    /// All rows together.
+    /// Concatenates all parts.
     pub fn into_rows(self) -> Rows {
         let mut pieces = self.pieces.into_iter().chain([self.rows]);
         let mut all = pieces.next().unwrap_or_default();
@@ -105,7 +109,7 @@ impl ReusedRows {
         all
     }
 
-    /// Whether all rows given were taken.
+    /// Moves the transposer's rows back into this buffer. Returns false if it dropped any rows.
     pub(super) fn take_back(&mut self, mut rows: Transposed<'_>) -> bool {
         rows.fill_up();
         rows.merge_by_version();
@@ -113,7 +117,7 @@ impl ReusedRows {
         !rows.is_over
     }
 
-    /// Takes the first piece that is whole, unless it is the last one.
+    /// Removes and returns the first completed part. The final part of a series is never returned here.
     pub fn take_piece(&mut self) -> Option<Rows> {
         self.pieces.pop_front()
     }
@@ -122,53 +126,56 @@ impl ReusedRows {
         !self.pieces.is_empty()
     }
 
-    /// Time of the first row.
+    /// Returns the timestamp of the first row.
     pub fn first_time(&self) -> Option<i64> {
         self.pieces.front().unwrap_or(&self.rows).times.first().copied()
     }
 
-    /// About the memory in use, in bytes.
+    /// Returns the approximate memory in use, in bytes.
     pub fn bytes(&self) -> u64 {
         let rows: usize = self.pieces.iter().chain([&self.rows]).map(Rows::bytes).sum();
         (rows + self.scattered.bytes()) as u64
     }
 }
 
-/// How rows come, and so what is done when they fill too much memory.
+/// The order of the input rows, which determines what happens at the memory limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
-    /// By time: another piece begins.
+    /// Sorted by timestamp. A new part starts at the limit.
     ByTime,
-    /// Any: no more is taken.
+    /// Unsorted. Further rows are dropped at the limit.
     Any,
-    /// Any, and few: all is taken.
+    /// Unsorted, but few enough that no limit applies.
     Few,
 }
 
-/// How the rows of the shape last seen lie in columns.
+/// Maps the fields of the most recent shape to columns.
 #[derive(Debug, Default)]
 struct Layout {
     shape: Option<ShapePosition>,
-    /// Per field, its column.
+    /// The column of each field, or `None` if the field is not selected.
     columns: Vec<Option<usize>>,
-    /// The columns that hold the shape's fields with other types. Found when a row is first overwritten.
+    /// Columns that have the name of one of the shape's fields but a different type. Computed at the first
+    /// overwrite.
     other_types: Option<Vec<usize>>,
     places: Places,
-    /// Rows that all columns there are have room for, and bytes of values as they came.
+    /// Limits on rows and encoded value bytes at the current number of columns.
     rows_max: usize,
     bytes_max: usize,
     bytes: usize,
-    /// Whether the shape fills every column but that of versions, all integers: the plain loop.
+    /// Whether the fast path applies: all fields are integers and the shape fills every column except the
+    /// version column.
     is_plain: bool,
-    /// Whether the columns are those of more shapes than this one.
+    /// Whether the columns come from more than one shape.
     is_mixed: bool,
-    /// Whether some value took the place of another one, or of none.
+    /// Whether a duplicate row has overwritten a value or filled in a missing one.
     is_merged: bool,
-    /// The column of versions.
+    /// Position of the version column.
     versions: Option<usize>,
 }
 
-/// Finds the columns of a field. It follows as columns are added; empty as long as they are few.
+/// A hash index from field names to columns. It is updated lazily and stays empty while there are few
+/// columns.
 #[derive(Debug, Default)]
 struct Places(HashTable<u32>);
 
@@ -200,10 +207,10 @@ impl Places {
     }
 }
 
-/// Names up to which a look-up walks them all.
+/// Maximum number of names for which a lookup uses a linear search.
 const WALKED_MAX: usize = 16;
 
-/// The fields that are read.
+/// The set of field names to read.
 enum Wanted<'a> {
     Few(&'a [Vec<u8>]),
     Many(HashSet<&'a [u8]>),
@@ -225,34 +232,35 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// Rows on their way into columns. Neighbours of one time become one row.
+/// Decodes rows into columns, merging adjacent rows that have the same timestamp.
 pub(super) struct Transposed<'a> {
     shapes: &'a [Rc<Shape>],
-    /// `None`: all fields.
+    /// `None` selects all fields.
     wanted: Option<Wanted<'a>>,
-    /// Versions of batches by their numbers, where rows are to come with them: these decide between rows of one time.
+    /// Batch versions by batch number. If set, rows get a version column, which resolves duplicate
+    /// timestamps.
     numbered: Option<&'a [Version]>,
     pieces: VecDeque<Rows>,
-    /// Columns that the present shape does not fill may be shorter than the others.
+    /// Columns that the current shape does not use may be shorter than the others.
     rows: Rows,
-    /// With versions, where rows begin among which there may be some of one time.
+    /// When reading versions, the first row from which timestamps may still repeat.
     unmerged: usize,
     capacity: usize,
     layout: Layout,
     order: Order,
-    /// Some rows were not taken.
+    /// Whether rows were dropped at the memory limit.
     is_over: bool,
     has_merged: bool,
 }
 
 impl<'a> Transposed<'a> {
-    /// For a few rows, in any order.
+    /// Creates a transposer for a small number of rows in any order.
     pub fn new(shapes: &'a [Rc<Shape>], wanted: Option<&'a [Vec<u8>]>, capacity: usize) -> Self {
         let mut reused = ReusedRows { capacity, ..ReusedRows::default() };
         reused.go_on(shapes, wanted, Order::Few)
     }
 
-    /// Has rows come with their versions, which stand here by the numbers of batches.
+    /// Adds a version column to the output if `batch_versions` is set.
     pub fn with_versions(mut self, numbered: Option<&'a [Version]>) -> Self {
         self.numbered = numbered;
         self
@@ -275,7 +283,7 @@ impl<'a> Transposed<'a> {
         self.rows.times.push(timestamp);
         if self.layout.is_plain {
             for column in &mut self.rows.columns {
-                // The column of versions is none.
+                // Skips the version column, which holds strings.
                 if let ColumnData::Integer(out) = &mut column.data {
                     out.push(unzigzag(take(&mut values)));
                 }
@@ -294,7 +302,7 @@ impl<'a> Transposed<'a> {
         }
     }
 
-    /// Gives the last row its version.
+    /// Sets the version of the last row.
     fn push_version(&mut self, version: Option<Version>) {
         let at = self.layout.versions.unwrap_or_else(|| {
             let field = versions::of_rows();
@@ -302,14 +310,14 @@ impl<'a> Transposed<'a> {
             self.rows.fields.push(field);
             self.rows.columns.len() - 1
         });
-        // The next series may come without.
+        // The next series may have no versions, so these columns must not be reused.
         (self.layout.versions, self.layout.is_mixed) = (Some(at), true);
         let column = &mut self.rows.columns[at];
         column.append_absent(self.rows.times.len() - 1 - column.len());
         column.push_text(version.map(versions::to_bytes).as_ref().map(|bytes| &bytes[..]));
     }
 
-    /// Puts the values of a row in the places of those of the last row, which is of the same time.
+    /// Overwrites the last row with the values of a row that has the same timestamp.
     #[cold]
     fn merge(&mut self, shape: ShapePosition, mut values: &[u8]) {
         (self.layout.is_merged, self.has_merged) = (true, true);
@@ -336,7 +344,7 @@ impl<'a> Transposed<'a> {
         }
     }
 
-    /// Gets ready for a row of a shape: with its columns, and room in all of them. False when the row is not taken.
+    /// Prepares columns and capacity for a row of this shape. Returns false if the row must be dropped.
     #[cold]
     #[inline(never)]
     fn make_ready(&mut self, shape: ShapePosition, timestamp: i64) -> bool {
@@ -344,7 +352,7 @@ impl<'a> Transposed<'a> {
             return false;
         }
         if self.rows.times.is_empty() && self.layout.shape != Some(shape) {
-            // Columns of an earlier series with another shape.
+            // Discard columns left by an earlier series with a different shape.
             self.rows.fields.clear();
             self.rows.columns.clear();
             self.layout = Layout { bytes: self.layout.bytes, ..Layout::default() };
@@ -354,7 +362,7 @@ impl<'a> Transposed<'a> {
         let width = self.rows.columns.len() + new.len();
         let rows = self.rows.times.len();
         let (rows_max, bytes_max) = self.bounds(width);
-        // With versions rows of one time stay side by side until all are there.
+        // With versions, rows that share a timestamp are merged later and must stay in the same part.
         let may_end = !is_merged || self.numbered.is_none();
         let is_full =
             may_end && (rows + usize::from(!is_merged) > rows_max || self.layout.bytes >= bytes_max);
@@ -368,7 +376,7 @@ impl<'a> Transposed<'a> {
         }
         self.layout.is_mixed |= rows > 0 && self.layout.shape != Some(shape);
         (self.layout.rows_max, self.layout.bytes_max) = (rows_max, bytes_max);
-        // Those of the first row are probably in every row.
+        // The first row's fields are likely to appear in every row.
         let capacity = if rows == 0 { self.capacity.min(rows_max) } else { 0 };
         for field in new {
             let mut column = Column::empty(field.field_type);
@@ -394,14 +402,14 @@ impl<'a> Transposed<'a> {
         true
     }
 
-    /// The column of each field of a shape, and the fields that have none yet.
+    /// Returns the column position of each field of a shape, and the fields that need a new column.
     fn columns_of(&mut self, shape: ShapePosition) -> (Vec<Option<usize>>, Vec<&'a Field>) {
         let mut columns = std::mem::take(&mut self.layout.columns);
         columns.clear();
         let (mut new, known) = (Vec::new(), &self.rows.fields);
         for field in &self.shapes[shape as usize].fields {
             let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.has(&field.name));
-            // A shape has a field once, so that what is new here need not be looked for.
+            // Fields are unique within a shape, so there is no need to search `new`.
             columns.push(is_wanted.then(|| {
                 self.layout.places.position(known, field).unwrap_or_else(|| {
                     new.push(field);
@@ -412,7 +420,7 @@ impl<'a> Transposed<'a> {
         (columns, new)
     }
 
-    /// Rows that so many columns have room for, and bytes of their values.
+    /// Returns the limits on rows and encoded value bytes for `width` columns.
     fn bounds(&self, width: usize) -> (usize, usize) {
         match self.order {
             Order::ByTime => (rows_max(width), PIECE_BYTES_MAX),
@@ -421,7 +429,8 @@ impl<'a> Transposed<'a> {
         }
     }
 
-    /// What is there becomes a piece; `without_last`: but for the last row, to which more values come.
+    /// Completes the current part. If `without_last` is set, the last row moves to the next part because more
+    /// values for it follow.
     fn end_piece(&mut self, without_last: bool) {
         self.fill_up();
         self.merge_by_version();
@@ -436,19 +445,19 @@ impl<'a> Transposed<'a> {
         self.layout = Layout { is_mixed: true, ..Layout::default() };
     }
 
-    /// Merges rows of one time that came with versions, in order of time.
+    /// Resolves duplicate timestamps by version, if the input is sorted and has versions.
     fn merge_by_version(&mut self) {
         if self.numbered.is_some() && self.order == Order::ByTime {
             self.rows.merge_from(self.unmerged);
         }
     }
 
-    /// Whether neighbours of one time have become one row.
+    /// Returns whether any adjacent rows with the same timestamp were merged.
     pub fn has_merged(&self) -> bool {
         self.has_merged
     }
 
-    /// Makes all columns as long as the rows are many.
+    /// Pads all columns with absent values up to the row count.
     fn fill_up(&mut self) {
         let rows = self.rows.times.len();
         for column in &mut self.rows.columns {
@@ -464,7 +473,7 @@ impl<'a> Transposed<'a> {
         self.rows.times.len()
     }
 
-    /// Columns that the last row fills.
+    /// Returns the number of fields in the last row's shape.
     pub fn width(&self) -> usize {
         self.layout.columns.len()
     }
@@ -475,25 +484,25 @@ impl<'a> Transposed<'a> {
     }
 }
 
-/// Passes over a value.
+/// Advances `values` past one value.
 fn pass_value(field_type: FieldType, values: &mut &[u8]) {
     let length = value_length(values, field_type).unwrap_or(values.len());
     *values = &values[length..];
 }
 
-/// Takes one value of the column's type off the front of `values` and onto the end of `column`.
+/// Decodes one value of the column's type from `values` and appends it to `column`.
 #[inline]
 fn push_value(column: &mut Column, values: &mut &[u8]) {
     match &mut column.data {
         ColumnData::Integer(out) => out.push(unzigzag(take(values))),
         ColumnData::Unsigned(out) => out.push(take(values)),
         ColumnData::Float(out) => {
-            let (head, rest) = values.split_first_chunk::<8>().expect("BUG: a float of the cache is cut");
+            let (head, rest) = values.split_first_chunk::<8>().expect("BUG: truncated float in the cache");
             *values = rest;
             out.push(f64::from_le_bytes(*head));
         }
         ColumnData::Boolean(out) => {
-            let (head, rest) = values.split_first().expect("BUG: a boolean of the cache is cut");
+            let (head, rest) = values.split_first().expect("BUG: truncated boolean in the cache");
             *values = rest;
             out.push(*head != 0);
         }
