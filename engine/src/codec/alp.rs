@@ -1,13 +1,16 @@
-//! Decimals as integers, after ALP (Afroozeh, Kuffo, Boncz: "ALP: Adaptive Lossless floating-Point Compression", 2023):
-//! most floats people store are decimals, and a decimal is an integer divided by a power of ten.
+//! Encodes decimal floats as integers, based on ALP (Afroozeh, Kuffo, Boncz: "ALP: Adaptive Lossless
+//! floating-Point Compression", 2023). Most stored floats are decimals, that is, an integer divided by a
+//! power of ten.
 //!
-//! `digits = round(v · 10^places)`, and back `v' = digits / 10^places`. A value whose bits do not come back is an
-//! exception and stands apart, bits and all. The paper multiplies by an inverse power instead, and needs a second exponent
-//! to be lucky with the rounding; a division is correctly rounded, so that every decimal of up to fifteen digits comes
-//! back, and its cost hides behind the loads. The number of places is searched on a sample and kept per column.
+//! The encoder computes `digits = round(v · 10^places)` and the decoder `digits / 10^places`. A value that
+//! does not round-trip exactly is stored separately as an exception. The paper decodes by multiplying with an
+//! inverse power, which needs a second exponent to get the rounding right. Division is correctly rounded, so
+//! every decimal of up to 15 digits round-trips, and memory latency hides its cost. The number of decimal
+//! places is chosen from a sample and remembered per column.
 //!
-//! ALP-RD ("real doubles") is for values that are no decimals: the left 16 bits or fewer of neighbours are mostly one of
-//! few patterns, so they become ids of a dictionary; the right bits are packed as they are.
+//! ALP-RD ("real doubles") handles values that are not decimals. The top 16 or fewer bits of nearby values
+//! usually follow a few patterns, so these left bits are dictionary-encoded. The remaining right bits are
+//! bit-packed.
 
 use std::mem::ManuallyDrop;
 
@@ -19,23 +22,24 @@ use super::{DecodeError, Few};
 
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
-/// Added to a float of less than 2^51, it leaves the nearest integer in the low bits; and the other way round.
+/// Adding this to a float below 2^51 leaves the nearest integer in the low mantissa bits. Subtracting it
+/// reverses the conversion.
 const ROUND: f64 = (1u64 << 52) as f64 + (1u64 << 51) as f64;
-/// Values looked at when searching places.
+/// Number of values sampled to choose the decimal places.
 const SAMPLE: usize = 64;
-/// Bits of an exception: the value and its position.
+/// Size of an exception in bits: the value and its position.
 const EXCEPTION_BITS: u64 = 64 + 16;
-/// Left bits at most, so that a pattern fits a u16.
+/// Maximum number of left bits, so that a pattern fits in a `u16`.
 const LEFT_BITS_MAX: u32 = 16;
-/// Patterns of the left bits' dictionary.
+/// Maximum number of entries in the dictionary of left bits.
 const PATTERNS_MAX: usize = 8;
 
-/// Decimal places of a column.
+/// The number of decimal places of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Places(u8);
 
 impl Places {
-    /// The byte a format keeps them in.
+    /// Returns the on-disk representation.
     pub fn to_byte(self) -> u8 {
         self.0
     }
@@ -49,7 +53,7 @@ impl Places {
         POWERS[self.0 as usize & 15]
     }
 
-    /// The digits of a value, when they give back exactly its bits.
+    /// Returns the value scaled to an integer, or `None` if it would not round-trip exactly.
     #[inline]
     pub fn digits(self, value: f64) -> Option<i64> {
         let digits = to_digits(value, self.power());
@@ -62,7 +66,8 @@ impl Places {
     }
 }
 
-/// Only additions and a multiplication, so that it vectorises; of values out of range the digits do not come back.
+/// Scales and rounds using only addition and multiplication, so that loops vectorize. Out-of-range values
+/// produce digits that do not round-trip.
 #[inline]
 fn to_digits(value: f64, power: f64) -> i64 {
     (value * power + ROUND).to_bits().wrapping_sub(ROUND.to_bits()) as i64
@@ -73,14 +78,17 @@ fn from_digits(digits: i64, power: f64) -> f64 {
     divide(f64::from_bits((digits as u64).wrapping_add(ROUND.to_bits())) - ROUND, power)
 }
 
-/// The quotient as a division rounds it, of an integer below 2^52 and a power of ten: by the inverse and one correction,
-/// a third of a division's time.
+/// Returns the correctly rounded quotient of an integer below 2^52 and a power of ten. Multiplies by the
+/// inverse and applies one correction, which takes a third of the time of a division.
 ///
-/// Why it is the same: the first quotient is less than 1.5 units of the last place off, and a power of ten is five to the
-/// same, which has 35 bits at most, and twos. So the remainder is a multiple of one unit times those twos and fits a
-/// float: it is exact. The corrected quotient, before it is rounded, is then within 2^-52 units of the true one, which is
-/// no middle between two floats (those have 54 bits, and times five to any they would not be an integer below 2^52) and
-/// not nearer than 2^-36 units to one.
+/// The result equals that of a division:
+/// 1. The first quotient is off by less than 1.5 ULP.
+/// 2. 10^n = 5^n · 2^n, and 5^n has at most 35 bits. The remainder is a multiple of ULP · 2^n and fits in a
+///    float, so it is exact.
+/// 3. Before rounding, the corrected quotient is therefore within 2^-52 ULP of the true quotient.
+/// 4. The true quotient is never a midpoint between two floats, because a midpoint has 54 significant bits
+///    and its product with 10^n cannot be an integer below 2^52. It is at least 2^-36 ULP from any midpoint,
+///    so both round the same way.
 #[cfg(any(target_feature = "fma", target_arch = "aarch64"))]
 #[inline]
 fn divide(value: f64, power: f64) -> f64 {
@@ -96,7 +104,7 @@ fn divide(value: f64, power: f64) -> f64 {
     value / power
 }
 
-/// [`from_digits`] of four at once.
+/// Applies [`from_digits`] to four values at once.
 #[inline(always)]
 fn lanes_from_digits(digits: Lanes, power: f64) -> Lanes {
     let value = digits.add(Lanes::all(ROUND.to_bits() as i64)).subtract_float(ROUND);
@@ -106,15 +114,16 @@ fn lanes_from_digits(digits: Lanes, power: f64) -> Lanes {
     remainder.multiply_add_float(inverse, quotient)
 }
 
-/// Whether the digits give back the value. Infinities and NaN would, by way of digits far out of range, and spoil the
-/// frame of all others.
+/// Returns whether `digits` decodes to exactly `value`. The range check rejects infinities and NaN, which
+/// would round-trip but widen the frame of reference for all other values.
 #[inline]
 fn is_exact(digits: i64, value: f64, power: f64) -> bool {
     const HALF: i64 = 1 << 51;
     (from_digits(digits, power).to_bits() == value.to_bits()) & (digits.wrapping_add(HALF) as u64 >> 52 == 0)
 }
 
-/// The places with the smallest estimate on a sample of `values`; `None` when they do not pay.
+/// Returns the decimal places with the smallest estimated size on a sample, or `None` if ALP would not save
+/// space.
 pub fn search(values: &[f64]) -> Option<Places> {
     let step = (values.len() / SAMPLE).max(1);
     let sample: Vec<f64> = values.iter().copied().step_by(step).take(SAMPLE).collect();
@@ -140,7 +149,8 @@ pub fn search(values: &[f64]) -> Option<Places> {
     best
 }
 
-/// `digits` become those of all values, exceptions filled with a neighbour's; where the exceptions are.
+/// Converts `values` into `digits` and returns the positions of the exceptions. Each exception's slot repeats
+/// a neighboring value's digits.
 pub fn digits_of(values: &[f64], places: Places, digits: &mut Few<i64>) -> Vec<u16> {
     let power = places.power();
     digits.clear();
@@ -165,7 +175,8 @@ pub fn digits_of(values: &[f64], places: Places, digits: &mut Few<i64>) -> Vec<u
     exceptions
 }
 
-/// `u8 places · varint exceptions · their positions (u16) · their bits (u64) · integer encoding of the digits`
+/// Appends an ALP column: `u8 places · varint exception count · positions (u16) · bits (u64) ·
+/// integer-encoded digits`.
 pub fn encode(values: &[f64], places: Places, digits: &[i64], exceptions: &[u16], out: &mut Vec<u8>) {
     out.push(places.to_byte());
     put_varint(out, exceptions.len() as u64);
@@ -198,14 +209,14 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
     Ok(())
 }
 
-/// Right bits and patterns that suit `values` best.
+/// ALP-RD parameters: the number of right bits and the dictionary of left bits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cut {
     right: u32,
     patterns: Vec<u16>,
 }
 
-/// The best cut on a sample, and its estimated bits per value.
+/// Returns the best ALP-RD parameters for a sample and their estimated bits per value.
 pub fn search_cut(values: &[f64]) -> (Cut, u64) {
     let step = (values.len() / 256).max(1);
     let sample: Vec<u64> = values.iter().step_by(step).map(|value| value.to_bits()).collect();
@@ -231,8 +242,8 @@ pub fn search_cut(values: &[f64]) -> (Cut, u64) {
     best
 }
 
-/// `u8 right bits · u8 patterns · patterns (u16) · varint exceptions · positions (u16) · left bits (u16) · packed ids ·
-/// packed right bits`
+/// Appends an ALP-RD column: `u8 right bits · u8 pattern count · patterns (u16) · varint exception count ·
+/// positions (u16) · left bits (u16) · packed ids · packed right bits`.
 pub fn encode_cut(values: &[f64], cut: &Cut, out: &mut Vec<u8>) {
     let mask = (1u64 << cut.right) - 1;
     let mut ids = Vec::with_capacity(values.len());
@@ -267,9 +278,9 @@ pub fn decode_cut(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<
     let right = u32::from(take_byte(bytes)?);
     let patterns = usize::from(take_byte(bytes)?);
     if !(64 - LEFT_BITS_MAX..64).contains(&right) || !(1..=PATTERNS_MAX).contains(&patterns) {
-        return Err(DecodeError("cut"));
+        return Err(DecodeError("ALP-RD header"));
     }
-    // They lie above the right bits, of which there are 48 or more: in the upper half of a float.
+    // There are at least 48 right bits, so the left bits are always in the upper 32 bits of the float.
     let mut lefts = [0u32; PATTERNS_MAX];
     for (slot, pattern) in lefts.iter_mut().zip(take_bytes(bytes, patterns * 2)?.as_chunks::<2>().0) {
         *slot = (u64::from(u16::from_le_bytes(*pattern)) << right >> 32) as u32;
@@ -278,12 +289,13 @@ pub fn decode_cut(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<
     let positions = take_bytes(bytes, exceptions * 2)?;
     let exception_lefts = take_bytes(bytes, exceptions * 2)?;
     let id_width = width_of(patterns as u64 - 1);
-    // An id is looked up with the bits behind it, three in all, whatever those are.
+    // Lookups always use three bits, which may include bits of the next id. Repeat the table so that those
+    // bits have no effect.
     for at in 1 << id_width..PATTERNS_MAX {
         lefts[at] = lefts[at - (1 << id_width)];
     }
     let shifts = SHIFTED.map(|at| at as u32 * id_width);
-    // The ids of eight values take `id_width` bytes. Four are read: behind the last ids there are right bits.
+    // Eight ids take `id_width` bytes. Reading four bytes is in bounds because the right bits follow the ids.
     let (ids, mut at) = (*bytes, 0u32);
     take_bytes(bytes, packed_len(count, id_width))?;
     let start = out.len();
@@ -291,7 +303,12 @@ pub fn decode_cut(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<
         unpack_with(bytes, right, count, out, move |rights| {
             let Some(eight) = ids.get(at as usize..at as usize + 4) else { return rights };
             at += id_width;
-            Lanes::with_upper(rights, u32::from_le_bytes(eight.try_into().expect("four")), &shifts, &lefts)
+            Lanes::with_upper(
+                rights,
+                u32::from_le_bytes(eight.try_into().expect("slice is 4 bytes long")),
+                &shifts,
+                &lefts,
+            )
         })
     })?;
     for (position, left) in positions.as_chunks::<2>().0.iter().zip(exception_lefts.as_chunks::<2>().0) {
@@ -303,15 +320,15 @@ pub fn decode_cut(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<
     Ok(())
 }
 
-/// Lets `work` append to floats by their bits, so that what is unpacked becomes floats where it stands.
+/// Passes `floats` to `work` as a vector of raw bits, so that values can be unpacked without a copy.
 fn with_bits<R>(floats: &mut Vec<f64>, work: impl FnOnce(&mut Vec<i64>) -> R) -> R {
     let mut held = ManuallyDrop::new(std::mem::take(floats));
-    // SAFETY: the parts are those of a vector that nobody else drops; an i64 has the size and the alignment of an f64, and
-    // any bits are one.
+    // SAFETY: the raw parts come from a vector that is never dropped. `i64` has the size and alignment of
+    // `f64`, and every bit pattern is a valid `i64`.
     let mut bits = unsafe { Vec::from_raw_parts(held.as_mut_ptr().cast(), held.len(), held.capacity()) };
     let result = work(&mut bits);
     let mut held = ManuallyDrop::new(bits);
-    // SAFETY: as above, and any bits are an f64, too.
+    // SAFETY: the raw parts come from a vector that is never dropped, and every bit pattern is a valid `f64`.
     *floats = unsafe { Vec::from_raw_parts(held.as_mut_ptr().cast(), held.len(), held.capacity()) };
     result
 }
@@ -334,8 +351,8 @@ mod tests {
         for power in POWERS {
             for near in 0..2_000 {
                 for digits in [near, (1 << 51) - 1 - near, (1 << 50) + near, power as i64 + near] {
-                    check(digits, power).expect("as a division");
-                    check(-digits, power).expect("as a division");
+                    check(digits, power).expect("matches division");
+                    check(-digits, power).expect("matches division");
                 }
             }
         }
@@ -354,14 +371,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn digits_are_divided_as_by_a_division(digits in -(1i64 << 51)..1 << 51, shift in 0u32..51, place in 0usize..16) {
-            check(digits >> shift, POWERS[place])?;
+        fn from_digits_matches_division(
+            digits in -(1i64 << 51)..1 << 51,
+            shift in 0u32..51,
+            exponent in 0usize..16,
+        ) {
+            check(digits >> shift, POWERS[exponent])?;
         }
 
-        /// Quotients next to the middle between two floats are where a rounding goes wrong first.
+        /// Rounding errors show up first for quotients near the midpoint between two floats.
         #[test]
-        fn quotients_near_a_middle_are_rounded_as_by_a_division(digits in 1i64..1 << 51, place in 0usize..16) {
-            let power = POWERS[place];
+        fn quotients_near_a_midpoint_match_division(
+            digits in 1i64..1 << 51,
+            exponent in 0usize..16,
+        ) {
+            let power = POWERS[exponent];
             let quotient = digits as f64 / power;
             let next = f64::from_bits(quotient.to_bits() + 1);
             let middle = (quotient * power + next * power) / 2.0;

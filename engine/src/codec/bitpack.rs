@@ -1,21 +1,21 @@
-//! Linear bit-packing: value `i` of width `w` stands at bits `[i·w, (i+1)·w)`, least significant bit first.
+//! Linear bit-packing. Value `i` of width `w` occupies bits `[i·w, (i+1)·w)`, least significant bit first.
 //!
-//! Any length, so that a block of five rows costs five values; and any value can be read alone. Unpacking runs over
-//! groups of eight values, which start on a byte: with the width a constant, four values are a load or two, a shift
-//! and a mask, and all eight go on in their registers to whatever makes numbers of them.
+//! There is no padding to a fixed block size, and any value can be read individually. Unpacking works on
+//! groups of eight values, which always start on a byte boundary. With a constant width, four values take one
+//! or two loads, a shift and a mask. They are passed in registers to the next decoding step.
 
 use std::mem::MaybeUninit;
 
 use super::DecodeError;
 use super::lanes::Lanes;
 
-/// Bits needed for `value`.
+/// Returns the number of bits needed to represent `value`.
 #[inline]
 pub fn width_of(value: u64) -> u32 {
     64 - value.leading_zeros()
 }
 
-/// Bytes of `count` values of `width` bits.
+/// Returns the size in bytes of `count` values of `width` bits.
 #[inline]
 pub fn packed_len(count: usize, width: u32) -> usize {
     (count * width as usize).div_ceil(8)
@@ -32,7 +32,7 @@ pub fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
     let mut words = out[start..].chunks_exact_mut(8);
     let (mut word, mut bits) = (0u64, 0u32);
     for &value in values {
-        debug_assert!(width == 64 || value >> width == 0, "BUG: a value wider than its width");
+        debug_assert!(width == 64 || value >> width == 0, "BUG: value exceeds the bit width");
         word |= value << bits;
         bits += width;
         if bits >= 64 {
@@ -49,12 +49,12 @@ pub fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
     out.truncate(start + length);
 }
 
-/// Appends `count` values to `out`. `bytes` must be exactly as long as they need.
+/// Appends `count` unpacked values to `out`. Fails unless `bytes` has exactly the packed length.
 pub fn unpack(bytes: &[u8], width: u32, count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
     unpack_with(bytes, width, count, out, |values| values)
 }
 
-/// As [`unpack`]; appends what `map` makes of the values, eight after eight. It may be given zeros behind the last one.
+/// Like [`unpack`], but applies `map` to each group of eight values. The last group may be padded with zeros.
 #[inline]
 pub fn unpack_with(
     bytes: &[u8],
@@ -69,7 +69,7 @@ pub fn unpack_with(
     out.reserve(count);
     let length = out.len();
     unpack_slice(bytes, width, &mut out.spare_capacity_mut()[..count], map);
-    // SAFETY: there is room for `count` more, and `unpack_slice` writes every slot it is given.
+    // SAFETY: capacity for `count` more values was reserved, and `unpack_slice` initializes every slot.
     unsafe { out.set_len(length + count) };
     Ok(())
 }
@@ -87,30 +87,32 @@ fn unpack_slice(
                 $($w => unpack_groups::<$w>(bytes, out, map),)*
                 _ => {
                     for (group, slots) in out.chunks_mut(8).enumerate() {
-                        let four = |first| std::array::from_fn(|at| get(bytes, width, group * 8 + first + at) as i64);
+                        let four = |first| {
+                            std::array::from_fn(|at| get(bytes, width, group * 8 + first + at) as i64)
+                        };
                         write_some(map([Lanes::new(four(0)), Lanes::new(four(4))]), slots);
                     }
                 }
             }
         };
     }
-    dispatch!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32 33 34 35 36 37
-        38 39 40 41 42 43 44 45 46 47 48 49 50 51 52 53 54 55 56 57);
+    dispatch!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32 33
+        34 35 36 37 38 39 40 41 42 43 44 45 46 47 48 49 50 51 52 53 54 55 56 57);
 }
 
-/// The greatest width whose values lie within eight bytes of the byte they start in.
+/// The largest width at which any value can be read with one eight-byte load.
 const WIDTH_MAX: usize = 57;
 const REACH_MAX: usize = reach_of(WIDTH_MAX);
 
-/// The widths up to [`WIDTH_MAX`]. Writes every slot of `out`.
+/// Unpacks values of a width up to [`WIDTH_MAX`]. Writes every slot of `out`.
 fn unpack_groups<const W: usize>(
     bytes: &[u8],
     out: &mut [MaybeUninit<i64>],
     map: impl FnMut([Lanes; 2]) -> [Lanes; 2],
 ) {
-    // As a variable of this function, what it keeps from group to group stays in registers.
+    // Moving the closure into a local lets its state stay in registers between groups.
     let mut map = map;
-    // A group's loads may reach beyond it: the last ones are unpacked from a copy with room behind.
+    // Loads may read past the end of a group, so the last groups are unpacked from a padded copy.
     let reach = const { reach_of(W) };
     let whole = ((bytes.len() + W).saturating_sub(reach) / W).min(out.len() / 8);
     let (fast, rest) = out.split_at_mut(whole * 8);
@@ -128,17 +130,17 @@ fn unpack_groups<const W: usize>(
     }
 }
 
-/// How four neighbours are brought into a register.
+/// The strategy for loading four adjacent values into a register.
 enum Load {
-    /// They lie in eight bytes, which every lane gets.
+    /// All four fit in one eight-byte word, which is broadcast to every lane.
     Word,
-    /// Each lies in eight bytes that begin at a multiple of four.
+    /// Each fits in eight bytes that start at a multiple of four.
     Halves,
-    /// Each lies in eight bytes.
+    /// Each fits in eight bytes that start at any offset.
     Bytes,
 }
 
-/// For the four values of a group from `first` on.
+/// Chooses the load strategy for the four values of a group that start at index `first`.
 const fn load_of(width: usize, first: usize) -> Load {
     let bit = first * width % 8;
     if bit + 4 * width <= 64 {
@@ -154,7 +156,7 @@ const fn load_of(width: usize, first: usize) -> Load {
     Load::Halves
 }
 
-/// Bytes from the start of a group on that are read for its eight values.
+/// Returns how many bytes are loaded, from the start of a group, to unpack its eight values.
 const fn reach_of(width: usize) -> usize {
     match load_of(width, 4) {
         Load::Word => width / 2 + 8,
@@ -163,7 +165,7 @@ const fn reach_of(width: usize) -> usize {
     }
 }
 
-/// Four values of a group, from its first or its fifth on: all but the bytes are constants.
+/// Unpacks four values of a group, starting at index `FIRST` (0 or 4). All offsets and shifts are constants.
 #[inline(always)]
 fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
     let start = FIRST * W / 8;
@@ -182,7 +184,7 @@ fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
     words.shift_right(Lanes::new(shifts.map(|shift| shift as i64))).and(Lanes::all((1 << W) - 1))
 }
 
-/// Writes as many of eight values as there are slots.
+/// Writes the first `slots.len()` of eight values.
 #[inline]
 fn write_some(values: [Lanes; 2], slots: &mut [MaybeUninit<i64>]) {
     for (values, slots) in values.into_iter().zip(slots.chunks_mut(4)) {
@@ -195,7 +197,7 @@ fn write_some(values: [Lanes; 2], slots: &mut [MaybeUninit<i64>]) {
     }
 }
 
-/// Value `at` alone. Bits behind the end of `bytes` are zero.
+/// Returns the value at index `at`. Bits past the end of `bytes` read as zero.
 #[inline]
 pub fn get(bytes: &[u8], width: u32, at: usize) -> u64 {
     if width == 0 {
@@ -217,7 +219,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_of_every_width_come_back(width in 0u32..=64, values in proptest::collection::vec(any::<u64>(), 0..200)) {
+        fn every_width_round_trips(
+            width in 0u32..=64,
+            values in proptest::collection::vec(any::<u64>(), 0..200),
+        ) {
             let mask = if width == 64 { u64::MAX } else { (1 << width) - 1 };
             let values: Vec<u64> = values.into_iter().map(|value| value & mask).collect();
             let mut out = vec![7];

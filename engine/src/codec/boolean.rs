@@ -1,8 +1,8 @@
-//! Columns of booleans, and the bitmaps of which rows have a value.
+//! Encoding of boolean columns and presence bitmaps.
 //!
 //! ```text
 //! 0 bitmap  one bit per value, least significant first
-//! 1 runs    u8 first value · varint length of each run, which alternate
+//! 1 runs    u8 first value · varint length of each run; runs alternate in value
 //! ```
 
 use super::DecodeError;
@@ -11,7 +11,7 @@ use super::varint::{put_varint, take_byte, take_varint};
 const BITMAP: u8 = 0;
 const RUNS: u8 = 1;
 
-/// Appends the column; nothing for no values.
+/// Appends the encoded column, or nothing if `values` is empty.
 pub fn encode(values: &[bool], out: &mut Vec<u8>) {
     if values.is_empty() {
         return;
@@ -38,7 +38,7 @@ fn put_bitmap(values: &[bool], out: &mut Vec<u8>) {
     );
 }
 
-/// Appends `count` values to `out`; `bytes` must hold them exactly.
+/// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<bool>) -> Result<(), DecodeError> {
     if count == 0 {
         return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("booleans")) };
@@ -83,7 +83,7 @@ mod tests {
     fn check(values: &[bool]) -> Vec<u8> {
         let mut out = Vec::new();
         encode(values, &mut out);
-        // Behind values that are there already.
+        // Decoding must append to existing values.
         let mut read = vec![true, false, true];
         decode(&out, values.len(), &mut read).expect("encoded above");
         assert_eq!(read, [&[true, false, true], values].concat());

@@ -1,8 +1,8 @@
-//! pco for numbers of blocks that are written once and read rarely: about a third smaller than the hot encodings, and
-//! several times slower to decode.
+//! pco compression for numeric columns that are rarely read. It is about a third smaller than the hot
+//! encodings and several times slower to decode.
 //!
 //! ```text
-//! u8 128 · pco's wrapped header, the metadata of one chunk, its one page
+//! u8 128 · pco wrapped header · metadata of one chunk · one page
 //! ```
 
 use super::{DecodeError, Values};
@@ -11,14 +11,14 @@ use pco::ChunkConfig;
 use pco::data_types::Number;
 use pco::wrapped::{FileCompressor, FileDecompressor};
 
-/// The first byte of a cold column; hot encodings number theirs from 0.
+/// The first byte of a cold column. Hot encodings are numbered from 0.
 pub const PCO: u8 = 128;
 
 const LEVEL: usize = 8;
-/// Fewer values than this never win back the metadata.
+/// With fewer values, pco's metadata outweighs the savings.
 const VALUES_MIN: usize = 64;
 
-/// Puts pco's bytes in the place of `out[start..]`, when they are fewer.
+/// Replaces `out[start..]` with the pco encoding of `values` if that is smaller.
 pub fn replace_if_smaller(values: Values<'_>, start: usize, out: &mut Vec<u8>) {
     let encoded = match values {
         Values::Float(values) => encode(values),
@@ -34,7 +34,7 @@ pub fn replace_if_smaller(values: Values<'_>, start: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Also proves that the bytes decode: an encoding we did not write ourselves is not believed.
+/// Encodes `values` and verifies that they round-trip, as a safeguard against bugs in the third-party codec.
 fn encode<T: Number>(values: &[T]) -> Option<Vec<u8>> {
     if values.len() < VALUES_MIN {
         return None;

@@ -1,25 +1,25 @@
-//! Differences of neighbours, in arithmetic that wraps: exact for every i64 and for u64 seen as i64.
+//! Delta encoding with wrapping arithmetic, which is exact for all `i64` values and for `u64` cast to `i64`.
 
 use super::Few;
 use super::lanes::Lanes;
 
-/// `out` becomes the `values.len() - 1` differences; their least and greatest.
+/// Replaces `out` with the `values.len() - 1` deltas and returns their minimum and maximum.
 pub fn differences(values: &[i64], out: &mut Few<i64>) -> (i64, i64) {
     out.clear();
     out.extend(values.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])));
     min_max(out)
 }
 
-/// Least and greatest; (0, 0) of nothing.
+/// Returns the minimum and maximum, or `(0, 0)` for an empty slice.
 pub fn min_max(values: &[i64]) -> (i64, i64) {
     let Some(&first) = values.first() else { return (0, 0) };
     values.iter().fold((first, first), |(min, max), &value| (min.min(value), max.max(value)))
 }
 
-/// Turns residuals into values: each becomes the sum of the first value and all residuals up to it, each plus a base.
+/// Decodes deltas with a prefix sum: each value is the previous value plus `base` plus its residual.
 ///
-/// One after the other, every value would wait for the one before. The sums within four do not, and one addition for four is
-/// all that is carried on.
+/// A scalar loop would make every addition depend on the previous one. Here the sums within a group of four
+/// are independent of earlier groups, and only one addition per group is on the critical path.
 pub struct Sums {
     bases: Lanes,
     carried: Lanes,
@@ -34,7 +34,7 @@ impl Sums {
         }
     }
 
-    /// The values of the next four residuals.
+    /// Returns the values for the next four residuals.
     #[inline(always)]
     pub fn next(&mut self, residuals: Lanes) -> Lanes {
         let sums = residuals.running_sums().add(self.bases);
@@ -52,7 +52,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn residuals_are_added_up_as_one_by_one(residuals in prop::collection::vec(any::<i64>(), 0..40), first: i64, base: i64) {
+        fn prefix_sum_matches_scalar_loop(
+            residuals in prop::collection::vec(any::<i64>(), 0..40),
+            first: i64,
+            base: i64,
+        ) {
             let mut sum = first;
             let wanted: Vec<i64> = residuals
                 .iter()

@@ -1,7 +1,7 @@
-//! Few distinct strings: each once, and packed ids.
+//! Dictionary encoding for string columns with few distinct values.
 //!
 //! ```text
-//! varint strings · a list of strings · u8 id width · packed ids
+//! varint string count · list of strings · u8 id width · packed ids
 //! list: varint length of each · u8 0 raw, 1 lz4 · (lz4: varint length) · bytes
 //! ```
 
@@ -12,8 +12,8 @@ use super::varint::{put_varint, take_byte, take_count};
 use crate::model::StringColumn;
 use hashbrown::HashMap;
 
-/// The distinct strings in order of first appearance and the id of each value; `None` when there are too many of them
-/// to pay.
+/// Returns the distinct strings in order of first appearance and the id of each value. Returns `None` if more
+/// than half of the values are distinct.
 pub fn build(values: &StringColumn) -> Option<(Vec<&[u8]>, Vec<u64>)> {
     let strings_max = values.len() / 2;
     let mut ids_of: HashMap<&[u8], u64> = HashMap::new();
@@ -54,7 +54,7 @@ pub fn decode(
     let width = u32::from(take_byte(bytes)?);
     let mut ids = Vec::with_capacity(count);
     unpack(bytes, width, count, &mut ids)?;
-    // The length first, so that a lie cannot make the column grow past its bound.
+    // Check the total length first, so that corrupt input cannot grow the column past its limit.
     let mut total = out.bytes.len();
     for &id in &ids {
         if id as u64 >= strings as u64 {
@@ -62,7 +62,7 @@ pub fn decode(
         }
         total += list.get(id as usize).len();
         if total > bytes_max {
-            return Err(DecodeError("strings are too long"));
+            return Err(DecodeError("dictionary: strings exceed the size limit"));
         }
     }
     out.bytes.reserve(total - out.bytes.len());

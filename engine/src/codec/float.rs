@@ -1,4 +1,4 @@
-//! Columns of f64; every bit comes back, of NaN, -0.0 and the infinities too.
+//! Encoding of `f64` columns. It is bit-exact, including for NaN, -0.0 and infinities.
 //!
 //! ```text
 //! 0 raw       the bits, 8 bytes each
@@ -16,30 +16,30 @@ const CONSTANT: u8 = 1;
 const DECIMAL: u8 = 2;
 const CUT: u8 = 3;
 
-/// What the last block of a column taught, so that the next need not search again.
+/// Encoding parameters from a column's previous block, reused to avoid searching again.
 #[derive(Debug, Clone, Default)]
 pub struct FloatHint {
     places: Option<Places>,
-    /// Blocks still to be encoded without trying decimals again.
+    /// Number of blocks to encode before trying ALP again.
     undecimal_blocks: u8,
-    /// What suited the last block that was no decimals.
+    /// Parameters of the last block that used ALP-RD.
     cut: Option<Cut>,
 }
 
 impl FloatHint {
-    /// Decimal places that suited the last block.
+    /// Returns the decimal places used for the previous block.
     pub fn places(&self) -> Option<Places> {
         self.places
     }
 }
 
-/// After a search found no decimals, this many blocks pass before the next one.
+/// Number of blocks for which ALP is skipped after it fails.
 const UNDECIMAL_BLOCKS: u8 = 15;
 
-/// Positions of exceptions are u16.
+/// Maximum number of values for ALP and ALP-RD, which store exception positions as `u16`.
 const COUNT_MAX: usize = 1 << 16;
 
-/// Appends the column; nothing for no values.
+/// Appends the encoded column, or nothing if `values` is empty.
 pub fn encode(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) {
     let Some(&first) = values.first() else { return };
     if values.iter().all(|value| value.to_bits() == first.to_bits()) {
@@ -52,7 +52,8 @@ pub fn encode(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) {
         if encode_decimal(values, hint, out) {
             return;
         }
-        // The last block's cut serves as long as it saves a byte in sixteen; a search costs more than the encoding.
+        // Reuse the previous parameters while they save at least 1/16, because a search costs more than the
+        // encoding.
         if let Some(cut) = hint.cut.take().filter(|_| hint.undecimal_blocks != UNDECIMAL_BLOCKS) {
             out.push(CUT);
             alp::encode_cut(values, &cut, out);
@@ -79,7 +80,8 @@ pub fn encode(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) {
     }
 }
 
-/// Tries ALP with the column's places, then with new ones; false when it does not pay.
+/// Tries ALP with the hinted decimal places, then with newly chosen ones. Returns false if ALP does not save
+/// enough space.
 fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bool {
     if hint.undecimal_blocks > 0 {
         hint.undecimal_blocks -= 1;
@@ -103,7 +105,7 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
         let start = out.len();
         out.push(DECIMAL);
         alp::encode(values, places, &digits, &exceptions, out);
-        // 7 bytes a value is what ALP-RD gives for anything.
+        // ALP-RD achieves about 7 bytes per value, so ALP must do at least as well.
         if out.len() - start <= values.len() * 7 + 2 {
             hint.places = Some(places);
             return true;
@@ -115,7 +117,7 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
     false
 }
 
-/// Appends `count` values to `out`; `bytes` must hold them exactly.
+/// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     if count == 0 {
         return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("floats")) };
@@ -131,7 +133,7 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
         CONSTANT => {
             let value = f64::from_bits(take_u64(bytes)?);
             if !bytes.is_empty() {
-                return Err(DecodeError("floats are followed by more bytes"));
+                return Err(DecodeError("float column: trailing bytes"));
             }
             out.resize(out.len() + count, value);
         }
@@ -150,7 +152,7 @@ mod tests {
     fn check_with(values: &[f64], hint: &mut FloatHint) -> Vec<u8> {
         let mut out = Vec::new();
         encode(values, hint, &mut out);
-        // Behind values that are there already.
+        // Decoding must append to existing values.
         let mut read = vec![1.5, f64::NAN, -0.0];
         let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
         let all = bits(&[&read, values].concat());
@@ -215,7 +217,10 @@ mod tests {
         }
 
         #[test]
-        fn any_decimals_come_back(digits in proptest::collection::vec(-1_000_000i64..1_000_000, 0..300), places in 0i32..9) {
+        fn decimals_round_trip(
+            digits in proptest::collection::vec(-1_000_000i64..1_000_000, 0..300),
+            places in 0i32..9,
+        ) {
             let values: Vec<f64> = digits.iter().map(|&digits| digits as f64 / 10f64.powi(places)).collect();
             check(&values);
         }
@@ -229,8 +234,14 @@ mod tests {
         }
 
         #[test]
-        fn mutated_bytes_never_panic(digits in proptest::collection::vec(any::<u32>(), 2..100), divisor in 1u32..1000, at: usize, byte: u8) {
-            let values: Vec<f64> = digits.iter().map(|&digits| f64::from(digits) / f64::from(divisor)).collect();
+        fn mutated_bytes_never_panic(
+            digits in proptest::collection::vec(any::<u32>(), 2..100),
+            divisor in 1u32..1000,
+            at: usize,
+            byte: u8,
+        ) {
+            let values: Vec<f64> =
+                digits.iter().map(|&digits| f64::from(digits) / f64::from(divisor)).collect();
             let mut out = Vec::new();
             encode(&values, &mut FloatHint::default(), &mut out);
             let at = at % out.len();

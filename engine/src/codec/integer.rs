@@ -1,13 +1,14 @@
-//! Columns of i64, and of u64 seen as i64 (all arithmetic wraps).
+//! Encoding of `i64` columns, and of `u64` columns cast to `i64`. All arithmetic wraps. FOR stands for frame
+//! of reference.
 //!
 //! ```text
 //! 0 constant       zigzag value
 //! 1 FOR            zigzag base · u8 width · packed (value - base)
-//! 2 delta FOR      zigzag first · zigzag base · u8 width · packed (difference - base), one fewer than values
-//! 3 patched delta  zigzag first · patched zigzag differences, one fewer than values
+//! 2 delta FOR      zigzag first · zigzag base · u8 width · packed (delta - base), count - 1 of them
+//! 3 patched delta  zigzag first · patched zigzag deltas, count - 1 of them
 //! 4 patched FOR    zigzag base · patched (value - base)
 //! ```
-//! The smallest is chosen per block; of equals the first, which decodes fastest.
+//! Each block uses the smallest encoding. Ties go to the earlier one, which decodes faster.
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::delta::{Sums, differences, min_max};
@@ -22,10 +23,10 @@ const DELTA: u8 = 2;
 const PATCHED_DELTA: u8 = 3;
 const PATCHED_FRAME: u8 = 4;
 
-/// Fewer values than this are not worth a search for patches.
+/// Minimum number of values for which the patched encodings are tried.
 const PATCHED_VALUES_MIN: usize = 16;
 
-/// Appends the column; nothing for no values.
+/// Appends the encoded column, or nothing if `values` is empty.
 pub fn encode(values: &[i64], out: &mut Vec<u8>) {
     let count = values.len();
     if count == 0 {
@@ -50,7 +51,7 @@ pub fn encode(values: &[i64], out: &mut Vec<u8>) {
     };
     consider(packed_len(count - 1, delta_width) + 2, DELTA, delta_width);
     let (mut zigzags, mut residuals): (Few<u64>, Few<u64>) = (Few::new(), Few::new());
-    // Of few bits there are no outliers to cut off.
+    // At a width of one bit or less there are no outliers to patch.
     if count >= PATCHED_VALUES_MIN && delta_width.min(frame_width) > 1 {
         zigzags = deltas.iter().map(|&delta| zigzag(delta)).collect();
         let (width, length) = patched::best_width(&patched::histogram(&zigzags), count - 1);
@@ -96,12 +97,12 @@ fn put_residuals(is_patched: bool, residuals: &mut [u64], width: u32, out: &mut 
     }
 }
 
-/// Appends `count` values to `out`; `bytes` must hold them exactly.
+/// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
     decode_with(bytes, count, out, |values| values)
 }
 
-/// As [`decode`]; appends what `finish` makes of each value.
+/// Like [`decode`], but applies `finish` to the values before appending them.
 #[inline]
 pub fn decode_with(
     mut bytes: &[u8],
@@ -140,13 +141,13 @@ pub fn decode_with(
             out.push(map_one(first, &finish));
             patched::decode(bytes, count - 1, out)?;
             let residuals = &mut out[start + 1..];
-            // In a pass of its own, this vectorises.
+            // This is a separate pass so that it vectorizes.
             residuals.iter_mut().for_each(|slot| *slot = unzigzag(*slot as u64));
             map_in_place(residuals, |residuals| finish(sums.next(residuals)));
         }
         _ => return Err(DecodeError("integer encoding")),
     }
-    if bytes.is_empty() { Ok(()) } else { Err(DecodeError("integers are followed by more bytes")) }
+    if bytes.is_empty() { Ok(()) } else { Err(DecodeError("integer column: trailing bytes")) }
 }
 
 fn take_packed(
@@ -169,7 +170,7 @@ mod tests {
     fn check(values: &[i64]) -> Vec<u8> {
         let mut out = Vec::new();
         encode(values, &mut out);
-        // Behind values that are there already.
+        // Decoding must append to existing values.
         let mut read = vec![7, -7];
         decode(&out, values.len(), &mut read).expect("encoded above");
         assert_eq!(read, [&[7, -7], values].concat());
@@ -205,7 +206,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_numbers_come_back(values in proptest::collection::vec(any::<i64>(), 0..300), shift in 0u32..64) {
+        fn integers_round_trip(
+            values in proptest::collection::vec(any::<i64>(), 0..300),
+            shift in 0u32..64,
+        ) {
             check(&values);
             let small: Vec<i64> = values.iter().map(|value| value >> shift).collect();
             check(&small);
@@ -217,7 +221,13 @@ mod tests {
         }
 
         #[test]
-        fn mutated_bytes_never_panic(values in proptest::collection::vec(-1000i64..1000, 1..200), at: usize, byte: u8, cut: usize, count in 0usize..300) {
+        fn mutated_bytes_never_panic(
+            values in proptest::collection::vec(-1000i64..1000, 1..200),
+            at: usize,
+            byte: u8,
+            cut: usize,
+            count in 0usize..300,
+        ) {
             let mut out = Vec::new();
             encode(&values, &mut out);
             let at = at % out.len();

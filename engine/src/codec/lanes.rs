@@ -1,7 +1,9 @@
-//! Four 64-bit numbers computed on at once. Decoders hand what they unpack from one step to the next in a register: every
-//! pass over memory, be it the processor's nearest cache, costs as much as the arithmetic.
+//! SIMD operations on four 64-bit values.
 //!
-//! With AVX2 and FMA enabled for the whole build [`Lanes`] is a register, elsewhere an array.
+//! Decoders pass values from one step to the next in registers, because an extra pass over memory, even in
+//! the L1 cache, costs as much as the arithmetic.
+//!
+//! [`Lanes`] is a SIMD register if the build enables AVX2 and FMA, and an array otherwise.
 
 use std::mem::MaybeUninit;
 
@@ -10,10 +12,11 @@ pub use avx2::Lanes;
 #[cfg(not(all(target_arch = "x86_64", target_feature = "avx2", target_feature = "fma")))]
 pub use plain::Lanes;
 
-/// Which of eight numbers each of the shifts of [`Lanes::with_upper`] belongs to.
+/// Maps each entry of the `shifts` argument of [`Lanes::with_upper`] to the index of the value that it
+/// applies to.
 pub const SHIFTED: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
 
-/// Changes all values where they stand, four at a time; what `map` makes of numbers behind the end is dropped.
+/// Applies `map` to `values` in place, four at a time. The last group is padded with zeros.
 #[inline]
 pub fn map_in_place(values: &mut [i64], mut map: impl FnMut(Lanes) -> Lanes) {
     let (groups, rest) = values.as_chunks_mut::<4>();
@@ -27,7 +30,7 @@ pub fn map_in_place(values: &mut [i64], mut map: impl FnMut(Lanes) -> Lanes) {
     }
 }
 
-/// What `map` makes of one number.
+/// Applies `map` to a single value.
 #[inline]
 pub fn map_one(value: i64, map: impl FnOnce(Lanes) -> Lanes) -> i64 {
     map(Lanes::all(value)).to_array()[0]
@@ -38,7 +41,7 @@ impl Lanes {
     pub fn to_array(self) -> [i64; 4] {
         let mut slots = [MaybeUninit::new(0); 4];
         self.write(&mut slots);
-        // SAFETY: all four were written.
+        // SAFETY: all four slots are initialized.
         slots.map(|slot| unsafe { slot.assume_init() })
     }
 }
@@ -51,7 +54,7 @@ mod avx2 {
     #[derive(Clone, Copy)]
     pub struct Lanes(__m256i);
 
-    /// An expression that computes on registers alone.
+    /// Wraps intrinsics that operate only on registers and do not access memory.
     macro_rules! registers {
         ($expression:expr) => {
             // SAFETY: AVX2 and FMA are enabled for the whole build, which this module's cfg checks.
@@ -72,29 +75,32 @@ mod avx2 {
 
         #[inline(always)]
         pub fn write(self, slots: &mut [MaybeUninit<i64>; 4]) {
-            // SAFETY: AVX2 as above; the slots are 32 bytes that may be written, at any alignment.
+            // SAFETY: AVX2 is enabled, `slots` is 32 writable bytes, and the store needs no alignment.
             unsafe { _mm256_storeu_si256(slots.as_mut_ptr().cast(), self.0) }
         }
 
-        /// The eight bytes from each of these places on. The second is at most eight behind the first, the fourth at most
-        /// eight behind the third, and behind both of these there are 16 bytes.
+        /// Loads eight bytes from each offset in `at`.
+        ///
+        /// `at[1] - at[0]` and `at[3] - at[2]` must be at most 8, and 16 bytes must be readable at `at[0]`
+        /// and at `at[2]`.
         #[inline(always)]
         pub fn words(bytes: &[u8], at: [usize; 4]) -> Self {
             let (low, high) = (&bytes[at[0]..at[0] + 16], &bytes[at[2]..at[2] + 16]);
-            // SAFETY: AVX2 as above; both slices have the 16 bytes that are read, at any alignment.
+            // SAFETY: AVX2 is enabled, both slices are 16 bytes long, and the loads need no alignment.
             let pairs = unsafe {
                 _mm256_set_m128i(_mm_loadu_si128(high.as_ptr().cast()), _mm_loadu_si128(low.as_ptr().cast()))
             };
-            // Which bytes of a pair: eight in a row from `start` on.
+            // Shuffle mask that selects eight consecutive bytes, beginning at `start`.
             let row = |start: usize| 0x0706_0504_0302_0100 + 0x0101_0101_0101_0101 * start as i64;
             let rows = Self::new([row(0), row(at[1] - at[0]), row(0), row(at[3] - at[2])]);
             Self(registers!(_mm256_shuffle_epi8(pairs, rows.0)))
         }
 
-        /// The eight bytes from each of these places on, which are counted in steps of four bytes and at most six.
+        /// Loads eight bytes from each offset in `at`. Offsets are in units of four bytes and must be at
+        /// most 6.
         #[inline(always)]
         pub fn from_halves(bytes: &[u8; 32], at: [usize; 4]) -> Self {
-            // SAFETY: AVX2 as above; these are the 32 bytes that are read, at any alignment.
+            // SAFETY: AVX2 is enabled, `bytes` is 32 bytes long, and the load needs no alignment.
             let halves = unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) };
             let places = Self::new(at.map(|at| ((at + 1) << 32 | at) as i64));
             Self(registers!(_mm256_permutevar8x32_epi32(halves, places.0)))
@@ -110,13 +116,13 @@ mod avx2 {
             Self(registers!(_mm256_and_si256(self.0, other.0)))
         }
 
-        /// The sum, which wraps.
+        /// Adds lane by lane, wrapping on overflow.
         #[inline(always)]
         pub fn add(self, other: Self) -> Self {
             Self(registers!(_mm256_add_epi64(self.0, other.0)))
         }
 
-        /// a, a + b, a + b + c, a + b + c + d.
+        /// Returns the prefix sums `[a, a + b, a + b + c, a + b + c + d]`.
         #[inline(always)]
         pub fn running_sums(self) -> Self {
             registers!({
@@ -126,14 +132,14 @@ mod avx2 {
             })
         }
 
-        /// The fourth number four times.
+        /// Broadcasts the last lane to all lanes.
         #[inline(always)]
         pub fn last(self) -> Self {
             Self(registers!(_mm256_permute4x64_epi64::<0xff>(self.0)))
         }
 
-        /// Puts entries of a table into the upper halves of eight numbers, where they have no bits. The entry of each is
-        /// named by the three bits of `ids` from its place in `shifts` on; those are in [`SHIFTED`]'s order.
+        /// ORs a `table` entry into the upper 32 bits of each of eight values. Each entry's index is the
+        /// three bits of `ids` at the corresponding offset in `shifts`, which is in [`SHIFT_ORDER`].
         #[inline(always)]
         pub fn with_upper(
             [first, second]: [Self; 2],
@@ -141,12 +147,13 @@ mod avx2 {
             shifts: &[u32; 8],
             table: &[u32; 8],
         ) -> [Self; 2] {
-            // SAFETY: AVX2 as above; both arrays are the 32 bytes that are read, at any alignment.
+            // SAFETY: AVX2 is enabled, both arrays are 32 bytes long, and the loads need no alignment.
             let (shifts, table) = unsafe {
                 (_mm256_loadu_si256(shifts.as_ptr().cast()), _mm256_loadu_si256(table.as_ptr().cast()))
             };
             registers!({
-                // Known to be below 32, or the compiler provides for others.
+                // The mask proves that shifts are below 32. Without it the compiler emits code for larger
+                // ones.
                 let shifts = _mm256_and_si256(shifts, _mm256_set1_epi32(31));
                 let ids = _mm256_srlv_epi32(_mm256_set1_epi32(ids as i32), shifts);
                 let entries = _mm256_permutevar8x32_epi32(table, ids);
@@ -158,7 +165,7 @@ mod avx2 {
             })
         }
 
-        /// The floats whose bits these are, less `other`.
+        /// Subtracts `other` from each lane, interpreted as an `f64`.
         #[inline(always)]
         pub fn subtract_float(self, other: f64) -> Self {
             registers!(Self::of_floats(_mm256_sub_pd(self.floats(), _mm256_set1_pd(other))))
@@ -169,7 +176,7 @@ mod avx2 {
             registers!(Self::of_floats(_mm256_mul_pd(self.floats(), _mm256_set1_pd(other))))
         }
 
-        /// Times `factor` plus `sum`, rounded once.
+        /// Computes the fused multiply-add `self * factor + sum` on lanes interpreted as `f64`.
         #[inline(always)]
         pub fn multiply_add_float(self, factor: f64, sum: Self) -> Self {
             registers!(Self::of_floats(_mm256_fmadd_pd(self.floats(), _mm256_set1_pd(factor), sum.floats())))
@@ -187,7 +194,7 @@ mod avx2 {
     }
 }
 
-/// The same in plain words.
+/// Portable scalar implementation.
 #[cfg(any(test, not(all(target_arch = "x86_64", target_feature = "avx2", target_feature = "fma"))))]
 mod plain {
     use std::array::from_fn;
@@ -274,11 +281,11 @@ mod tests {
     fn written(lanes: plain::Lanes) -> [i64; 4] {
         let mut slots = [MaybeUninit::new(0); 4];
         lanes.write(&mut slots);
-        // SAFETY: all four were written.
+        // SAFETY: all four slots are initialized.
         slots.map(|slot| unsafe { slot.assume_init() })
     }
 
-    /// The same steps with either kind of lanes.
+    /// Asserts that an expression gives the same result with the SIMD and scalar implementations.
     macro_rules! same {
         ($lanes:ident => $steps:expr) => {{
             let register = {
@@ -320,7 +327,9 @@ mod tests {
         }
 
         #[test]
-        fn every_value_of_any_number_is_changed_once(mut values in prop::collection::vec(any::<i64>(), 0..20)) {
+        fn map_in_place_maps_each_value_once(
+            mut values in prop::collection::vec(any::<i64>(), 0..20),
+        ) {
             let wanted: Vec<i64> = values.iter().map(|value| value.wrapping_add(3)).collect();
             map_in_place(&mut values, |lanes| lanes.add(Lanes::all(3)));
             prop_assert_eq!(values, wanted);

@@ -1,4 +1,4 @@
-//! Block encodings: how the values of one column of one block become bytes, and back.
+//! Column encodings for TSM blocks.
 //!
 //! | type | encodings |
 //! |---|---|
@@ -9,9 +9,11 @@
 //! | string | dictionary with packed ids, list with lz4 ([`string`]) |
 //! | integer, unsigned, float, cold | pco ([`cold`]) |
 //!
-//! Encoders choose by size, block by block. Each encoding begins with a byte that names it; how many values there are is
-//! known from outside. Decoders take any bytes: they answer an error or exactly the wanted number of values, never panic,
-//! and never reserve more than the count or the bytes justify. All integers are little endian.
+//! Encoders choose the smallest encoding for each block. The first byte identifies the encoding, and the
+//! caller supplies the value count. All integers are little-endian.
+//!
+//! Decoders accept untrusted input. They return either an error or exactly the requested number of values,
+//! never panic, and never allocate more than the count or the input size justifies.
 
 pub mod alp;
 pub mod bitpack;
@@ -32,7 +34,7 @@ pub use float::FloatHint;
 use crate::model::{ColumnData, FieldType, StringColumn};
 use std::fmt;
 
-/// Why bytes are not a column. The caller knows the file and offset.
+/// Describes the malformed part of an encoded column. The caller adds the file and offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DecodeError(pub &'static str);
 
@@ -44,11 +46,11 @@ impl fmt::Display for DecodeError {
 
 impl std::error::Error for DecodeError {}
 
-/// A buffer of numbers that stays off the heap for a block of a few rows: of millions of small series the allocations
-/// would cost more than the encoding.
+/// A scratch buffer that avoids heap allocation for small blocks. With millions of small series, allocation
+/// would cost more than encoding.
 type Few<T> = smallvec::SmallVec<[T; 32]>;
 
-/// The present values of one column of one block.
+/// The non-null values of one column of a block.
 #[derive(Debug, Clone, Copy)]
 pub enum Values<'a> {
     Float(&'a [f64]),
@@ -70,17 +72,17 @@ impl<'a> Values<'a> {
     }
 }
 
-/// How columns are encoded.
+/// The trade-off between decoding speed and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Temperature {
     /// Encodings that decode at memory speed.
     #[default]
     Hot,
-    /// Where it is smaller, an encoding that decodes several times slower.
+    /// Uses pco, which decodes several times more slowly, for columns where it is smaller.
     Cold,
 }
 
-/// Appends a column.
+/// Appends an encoded column to `out`.
 pub fn encode_column(values: Values<'_>, temperature: Temperature, hint: &mut FloatHint, out: &mut Vec<u8>) {
     let start = out.len();
     match values {
@@ -98,7 +100,7 @@ pub fn encode_column(values: Values<'_>, temperature: Temperature, hint: &mut Fl
     }
 }
 
-/// Exactly `count` values of a type; `bytes` must hold nothing else.
+/// Decodes `count` values. Fails unless `bytes` contains exactly that many.
 pub fn decode_column(field_type: FieldType, bytes: &[u8], count: usize) -> Result<ColumnData, DecodeError> {
     if bytes.first() == Some(&cold::PCO) {
         return cold::decode(field_type, bytes, count);
@@ -111,7 +113,7 @@ pub fn decode_column(field_type: FieldType, bytes: &[u8], count: usize) -> Resul
         FieldType::Unsigned => {
             let mut values = Vec::with_capacity(count);
             integer::decode(bytes, count, &mut values)?;
-            // Collected in place: the same allocation.
+            // `collect` reuses the allocation.
             return Ok(ColumnData::Unsigned(values.into_iter().map(|value| value as u64).collect()));
         }
     };
@@ -119,7 +121,8 @@ pub fn decode_column(field_type: FieldType, bytes: &[u8], count: usize) -> Resul
     Ok(data)
 }
 
-/// Appends exactly `count` values to a column of their type; `bytes` must hold nothing else.
+/// Decodes `count` values and appends them to `data`, which must have type `field_type`. Fails unless `bytes`
+/// contains exactly that many.
 pub fn append_column(
     bytes: &[u8],
     count: usize,
@@ -140,7 +143,7 @@ pub fn append_column(
             values.extend(signed.into_iter().map(|value| value as u64));
             Ok(())
         }
-        _ => Err(DecodeError("column of another type")),
+        _ => Err(DecodeError("column: type mismatch")),
     }
 }
 
@@ -149,7 +152,7 @@ fn append(data: &mut ColumnData, more: ColumnData) -> Result<(), DecodeError> {
         (ColumnData::Float(values), ColumnData::Float(more)) => values.extend(more),
         (ColumnData::Integer(values), ColumnData::Integer(more)) => values.extend(more),
         (ColumnData::Unsigned(values), ColumnData::Unsigned(more)) => values.extend(more),
-        _ => return Err(DecodeError("column of another type")),
+        _ => return Err(DecodeError("column: type mismatch")),
     }
     Ok(())
 }

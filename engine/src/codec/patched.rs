@@ -1,18 +1,21 @@
-//! Bit-packing of mostly small numbers: the low bits of all at one width, the high bits of the few others apart.
+//! Patched bit-packing for mostly small numbers. The low bits of all values are packed at one width, and the
+//! high bits of the outliers are stored separately.
 //!
 //! ```text
 //! u8 width · packed low bits · varint patches · u8 high width · patch positions, packed · high bits, packed
 //! ```
-//! Positions have as many bits as the count needs. The width is chosen from a histogram of the numbers' widths.
+//! Positions are packed at the bit width of the value count. The low-bit width is chosen from a histogram of
+//! the values' widths.
 
 use super::DecodeError;
 use super::bitpack::{pack, packed_len, unpack, width_of};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
 
-/// How many numbers need each width.
+/// The number of values at each bit width.
 pub type Histogram = [u32; 65];
 
-/// Counts in four lanes: neighbours mostly have the same width, and adding to one counter waits for the last addition.
+/// Builds the histogram. Uses four sets of counters, because adjacent values usually have the same width and
+/// increments of one counter would be serialized.
 pub fn histogram(values: &[u64]) -> Histogram {
     let mut lanes = [[0u32; 65]; 4];
     let (groups, rest) = values.as_chunks::<4>();
@@ -27,7 +30,7 @@ pub fn histogram(values: &[u64]) -> Histogram {
     std::array::from_fn(|width| lanes.iter().map(|lane| lane[width]).sum())
 }
 
-/// The width to pack at and the bytes it gives.
+/// Returns the width that minimizes the encoded size, and that size in bytes.
 pub fn best_width(widths: &Histogram, count: usize) -> (u32, usize) {
     let greatest = widths.iter().rposition(|&numbers| numbers > 0).unwrap_or(0) as u32;
     let position_width = width_of(count as u64);
@@ -46,7 +49,7 @@ pub fn best_width(widths: &Histogram, count: usize) -> (u32, usize) {
     (best, best_len)
 }
 
-/// `values` are used up as scratch.
+/// Appends the encoding of `values`, which are overwritten in the process.
 pub fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
     out.push(width as u8);
     let mut positions = Vec::new();
@@ -73,7 +76,7 @@ pub fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends `count` numbers (as i64 bits) to `out`, and takes their bytes off the front of `bytes`.
+/// Decodes `count` values, appends them to `out` as `i64` bits, and advances `bytes`.
 pub fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
     let width = u32::from(take_byte(bytes)?);
     if width > 64 {

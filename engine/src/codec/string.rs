@@ -1,4 +1,4 @@
-//! Columns of strings.
+//! Encoding of string columns.
 //!
 //! ```text
 //! 0 list        varint length of each · u8 0 raw, 1 lz4 · (lz4: varint length) · bytes
@@ -16,14 +16,14 @@ const DICTIONARY: u8 = 1;
 const RAW: u8 = 0;
 const LZ4: u8 = 1;
 
-/// Fewer bytes than this are not worth a try at compression.
+/// Minimum number of bytes for which compression is tried.
 const LZ4_BYTES_MIN: usize = 64;
 
-/// Bytes of strings one decoded column may hold. A block holds at most a few hundred KiB of strings, or one long one;
-/// a request body is the bound of that.
+/// Maximum total string bytes in a decoded column. A block normally holds a few hundred KiB of strings, or a
+/// single long string whose size is bounded by the request body limit.
 pub const STRING_BYTES_MAX: usize = 256 << 20;
 
-/// Appends the column; nothing for no values.
+/// Appends the encoded column, or nothing if `values` is empty.
 pub fn encode(values: &StringColumn, out: &mut Vec<u8>) {
     if values.is_empty() {
         return;
@@ -37,7 +37,7 @@ pub fn encode(values: &StringColumn, out: &mut Vec<u8>) {
     }
 }
 
-/// Lengths, then the bytes, compressed when that is smaller.
+/// Appends the string lengths and then the contents, compressed if that saves space.
 pub(super) fn put_list<'a>(strings: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     let mut bytes = Vec::new();
     for string in strings {
@@ -57,13 +57,13 @@ pub(super) fn put_list<'a>(strings: impl Iterator<Item = &'a [u8]>, out: &mut Ve
     out.extend_from_slice(&bytes);
 }
 
-/// Takes a list of `count` strings off the front of `bytes`.
+/// Decodes a list of `count` strings and advances `bytes`.
 pub(super) fn take_list(
     bytes: &mut &[u8],
     count: usize,
     bytes_max: usize,
 ) -> Result<StringColumn, DecodeError> {
-    // A length takes a byte at least: a count beyond the bytes is a lie, seen before anything is reserved.
+    // Each length takes at least one byte. Reject an impossible count before allocating.
     if count > bytes.len() {
         return Err(DecodeError("count"));
     }
@@ -78,7 +78,7 @@ pub(super) fn take_list(
         LZ4 => {
             let length = take_length(bytes)?;
             let compressed = take_bytes(bytes, length)?;
-            // lz4 cannot do better than 255 to 1: a bound on what a lie can make us reserve.
+            // LZ4 compresses by at most 255:1, which bounds the allocation that corrupt input can cause.
             if total / 255 > length {
                 return Err(DecodeError("compressed strings"));
             }
@@ -94,7 +94,8 @@ pub(super) fn take_list(
     Ok(list)
 }
 
-/// Appends `count` values to `out`, which then holds at most [`STRING_BYTES_MAX`]; `bytes` must hold them exactly.
+/// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many, or if they
+/// exceed [`STRING_BYTES_MAX`].
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<(), DecodeError> {
     if count == 0 {
         return if bytes.is_empty() { Ok(()) } else { Err(DecodeError("strings")) };
@@ -104,7 +105,7 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<
         LIST => {
             let list = take_list(bytes, count, STRING_BYTES_MAX)?;
             if !bytes.is_empty() {
-                return Err(DecodeError("strings are followed by more bytes"));
+                return Err(DecodeError("string column: trailing bytes"));
             }
             if out.is_empty() {
                 *out = list;
@@ -137,7 +138,7 @@ mod tests {
         let values = column(values);
         let mut out = Vec::new();
         encode(&values, &mut out);
-        // Behind values that are there already.
+        // Decoding must append to existing values.
         let mut read = column(&["there", ""]);
         decode(&out, values.len(), &mut read).expect("encoded above");
         let mut all = column(&["there", ""]);
@@ -167,7 +168,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_strings_come_back(values in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20), 0..100)) {
+        fn strings_round_trip(
+            values in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20), 0..100),
+        ) {
             check(&values);
         }
 
@@ -178,7 +181,12 @@ mod tests {
         }
 
         #[test]
-        fn mutated_bytes_never_panic(values in proptest::collection::vec("[a-c]{0,30}", 1..60), at: usize, byte: u8, cut: usize) {
+        fn mutated_bytes_never_panic(
+            values in proptest::collection::vec("[a-c]{0,30}", 1..60),
+            at: usize,
+            byte: u8,
+            cut: usize,
+        ) {
             let mut out = Vec::new();
             encode(&column(&values), &mut out);
             let at = at % out.len();

@@ -1,13 +1,16 @@
-//! Strictly increasing timestamps of a block. The first and last are kept by the block's entry, not here.
+//! Encoding of a block's strictly increasing timestamps. The first and last timestamps are stored in the
+//! block's index entry.
 //!
 //! ```text
-//! nothing       regular: the rows divide the span evenly
-//! 1 runs        scaled unit · varint runs · (varint difference / unit · varint length) each
-//! 2 differences scaled unit · the integer encoding of (difference / unit), one fewer than timestamps
+//! (empty)       regular: timestamps are evenly spaced
+//! 1 runs        scaled unit · varint run count · per run: varint (delta / unit) · varint length
+//! 2 differences scaled unit · integer-encoded (delta / unit), count - 1 of them
 //! 3 linear      scaled unit · varint slope · zigzag base · u8 width · packed (residual - base)
 //! ```
-//! The unit is the greatest of 1 ns, 1 us, 1 ms and 1 s that divides all differences. Linear: `timestamp = first + unit × (slope × row +
-//! residual)`: jitter around a grid costs one bit less than its differences, and any row can be read alone.
+//! The unit is the largest of 1 ns, 1 µs, 1 ms and 1 s that divides all deltas.
+//!
+//! The linear encoding uses `timestamp = first + unit × (slope × row + residual)`. For jitter around a fixed
+//! interval it needs one bit less per row than deltas, and it allows random access.
 
 use super::bitpack::{pack, unpack, width_of};
 use super::delta::{Sums, min_max};
@@ -20,12 +23,13 @@ const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;
 const LINEAR: u8 = 3;
 
-/// Up to so many differences, runs are taken without comparing when they are a third as many.
+/// With at most this many deltas, run-length encoding is chosen without trying the others if runs average
+/// three or more deltas.
 const FEW_DIFFERENCES: usize = 32;
-/// More runs than this are never the smallest form that matters.
+/// Maximum number of runs. Beyond this, run-length encoding has no meaningful advantage.
 const RUNS_MAX: usize = 64;
 
-/// Appends the timestamps, strictly increasing.
+/// Appends the encoding of `times`, which must be strictly increasing.
 pub fn encode(times: &[i64], out: &mut Vec<u8>) {
     if times.len() < 2 {
         return;
@@ -36,7 +40,8 @@ pub fn encode(times: &[i64], out: &mut Vec<u8>) {
     }
     let (unit, scaled) = scale(&deltas);
 
-    // A few rows on a grid with a gap: nothing else comes near, and small series are many.
+    // Fast path for a few evenly spaced rows with a gap. Small series are common, and runs are by far the
+    // best encoding for them.
     if scaled.len() <= FEW_DIFFERENCES && 3 * scaled.chunk_by(|a, b| a == b).count() <= scaled.len() {
         return encode_runs(unit, &scaled, out);
     }
@@ -48,8 +53,8 @@ pub fn encode(times: &[i64], out: &mut Vec<u8>) {
     keep_shorter(start, out, |out| encode_runs(unit, &scaled, out));
 }
 
-/// Of what stands from `start` and what `encode` appends, the shorter stays; of equals the latter. `encode` may append
-/// nothing.
+/// Keeps the shorter of `out[start..]` and the output of `encode`, preferring the latter on a tie. `encode`
+/// may decline by appending nothing.
 fn keep_shorter(start: usize, out: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
     let middle = out.len();
     encode(out);
@@ -96,8 +101,10 @@ fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
     pack(&packed, width, out);
 }
 
-/// Divides the differences by the greatest unit of time that divides them all. Only units people's clocks have: a division
-/// by a constant is a multiplication, and what a common divisor would win beyond them, runs win too.
+/// Divides the deltas by the largest time unit that divides them all, and returns the unit and the quotients.
+///
+/// Only the usual clock units are tried, because division by a constant compiles to a multiplication.
+/// Run-length encoding captures most of what a general GCD would save.
 fn scale(deltas: &[u64]) -> (u64, Few<i64>) {
     fn divided<const UNIT: u64>(deltas: &[u64]) -> Option<(u64, Few<i64>)> {
         let fits = deltas.iter().all(|delta| delta.is_multiple_of(UNIT));
@@ -109,8 +116,8 @@ fn scale(deltas: &[u64]) -> (u64, Few<i64>) {
         .unwrap_or_else(|| (1, deltas.iter().map(|&delta| delta as i64).collect()))
 }
 
-/// Appends `count` timestamps from `first` to `last` to `out`. They are strictly increasing and end with `last`, or
-/// this is an error.
+/// Appends `count` timestamps from `first` to `last` to `out`. Fails unless they are strictly increasing and
+/// end at `last`.
 pub fn decode(
     bytes: &[u8],
     count: usize,
@@ -121,10 +128,11 @@ pub fn decode(
     let start = out.len();
     decode_any(bytes, count, first, last, out)?;
     let times = &out[start..];
-    // Reads rely on the order; the checksum makes this a proof of our own work rather than of the disk's.
+    // Readers rely on the order. Checksums already detect disk corruption, so this guards against encoder
+    // bugs.
     let falls = times.windows(2).fold(0u64, |falls, pair| falls + u64::from(pair[0] >= pair[1]));
     if times.len() != count || falls > 0 || times.last().is_some_and(|&time| time != last) {
-        return Err(DecodeError("timestamps are out of order"));
+        return Err(DecodeError("timestamps: out of order"));
     }
     Ok(())
 }
@@ -168,7 +176,7 @@ fn decode_any(
                 out.resize(out.len() + length as usize, delta);
             }
             if !bytes.is_empty() {
-                return Err(DecodeError("timestamps are followed by more bytes"));
+                return Err(DecodeError("timestamps: trailing bytes"));
             }
         }
         DIFFERENCES => {
@@ -214,7 +222,7 @@ mod tests {
     fn check(times: &[i64]) -> Vec<u8> {
         let mut out = Vec::new();
         encode(times, &mut out);
-        // Behind times that are there already.
+        // Decoding must append to existing timestamps.
         let mut read = vec![9, -9];
         let (first, last) = (times.first().copied().unwrap_or(0), times.last().copied().unwrap_or(0));
         decode(&out, times.len(), first, last, &mut read).expect("encoded above");
@@ -252,7 +260,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_times_come_back(times in proptest::collection::btree_set(any::<i64>(), 0..200), scale in 0u32..40) {
+        fn timestamps_round_trip(
+            times in proptest::collection::btree_set(any::<i64>(), 0..200),
+            scale in 0u32..40,
+        ) {
             let times: Vec<i64> = times.into_iter().collect();
             check(&times);
             let near: std::collections::BTreeSet<i64> = times.iter().map(|time| time >> scale).collect();
@@ -265,7 +276,13 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_never_panic(mut bytes: Vec<u8>, tag in 0u8..5, count in 0usize..1100, first: i64, last: i64) {
+        fn any_bytes_never_panic(
+            mut bytes: Vec<u8>,
+            tag in 0u8..5,
+            count in 0usize..1100,
+            first: i64,
+            last: i64,
+        ) {
             bytes.insert(0, tag);
             let mut out = Vec::new();
             if decode(&bytes, count, first, last, &mut out).is_ok() {
@@ -275,7 +292,11 @@ mod tests {
         }
 
         #[test]
-        fn mutated_bytes_never_panic(steps in proptest::collection::vec(1i64..1000, 1..200), at: usize, byte: u8) {
+        fn mutated_bytes_never_panic(
+            steps in proptest::collection::vec(1i64..1000, 1..200),
+            at: usize,
+            byte: u8,
+        ) {
             let times: Vec<i64> = steps.iter().scan(0, |sum, step| { *sum += step; Some(*sum) }).collect();
             let mut out = Vec::new();
             encode(&times, &mut out);

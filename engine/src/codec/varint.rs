@@ -1,9 +1,10 @@
-//! Variable-length integers, and the small readers every encoding shares.
+//! Variable-length integers and the primitive readers that all encodings share.
 //!
-//! * *varint*: LEB128, the batch's own; *zigzag*: a varint of `(n << 1) ^ (n >> 63)`.
-//! * *scaled*: an unsigned number as mantissa × 10^(3s), s in 0..=3. The first byte holds s in its two low bits, five
-//!   bits of the mantissa above them and a continuation bit; the rest of the mantissa follows as a varint. Time spans
-//!   in nanoseconds are mostly whole seconds: a minute takes two bytes instead of six.
+//! * *varint*: LEB128, as in batches.
+//! * *zigzag*: a varint of `(n << 1) ^ (n >> 63)`.
+//! * *scaled*: an unsigned number as mantissa × 10^(3s), with s in 0..=3. The first byte holds s in its two
+//!   low bits, then five bits of the mantissa and a continuation bit. The rest of the mantissa follows as a
+//!   varint. Nanosecond durations are usually whole seconds, so a minute takes two bytes instead of six.
 
 use super::DecodeError;
 pub use crate::model::varint::{put_varint, unzigzag, zigzag};
@@ -15,14 +16,14 @@ pub fn take_varint(bytes: &mut &[u8]) -> Result<u64> {
     crate::model::varint::take_varint(bytes).ok_or(DecodeError("varint"))
 }
 
-/// A varint that counts something: at most `max`.
+/// Reads a varint count. Fails if it exceeds `max`.
 #[inline]
 pub fn take_count(bytes: &mut &[u8], max: usize) -> Result<usize> {
     let count = take_varint(bytes)?;
     if count > max as u64 { Err(DecodeError("count")) } else { Ok(count as usize) }
 }
 
-/// A varint that counts bytes or things of a byte at least: at most as many as there are bytes.
+/// Reads a varint count of items that take at least one byte each. Fails if it exceeds the input length.
 #[inline]
 pub fn take_length(bytes: &mut &[u8]) -> Result<usize> {
     let max = bytes.len();
