@@ -1,14 +1,14 @@
-//! The one checksum of everything on disk: crc32c.
+//! CRC-32C, the checksum used by all on-disk formats.
 
 #[cfg(feature = "sim")]
 use std::cell::Cell;
 
-/// Of these bytes.
+/// Returns the checksum of `bytes`.
 pub fn of(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
 
-/// Whether it is that of these bytes.
+/// Returns whether `checksum` matches `bytes`.
 pub fn is(bytes: &[u8], checksum: u32) -> bool {
     #[cfg(feature = "sim")]
     if ANY_IS_RIGHT.get() {
@@ -22,8 +22,7 @@ thread_local! {
     static ANY_IS_RIGHT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on any checksum is right on this thread: damaged bytes reach the code behind it, which must take any. For fuzz
-/// targets.
+/// Makes every checksum match on this thread, so that fuzz targets can feed corrupt bytes to the decoders.
 #[cfg(feature = "sim")]
 pub fn take_any() {
     ANY_IS_RIGHT.set(true);

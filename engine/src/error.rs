@@ -1,4 +1,4 @@
-//! The one error of this crate, with the facts a reader needs. Clients' wording is not made here.
+//! The engine's error type. The server translates these errors into messages for clients.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,41 +7,41 @@ use crate::model::coded::{Coded, Malformed, take_byte};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Clonable, because one failed group commit fails every write that waited for it.
+/// An engine error. It is `Clone` because a failed group commit fails every write in the group.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Error {
-    /// Bytes on disk are not what was written.
+    /// Data on disk is corrupt.
     Corrupted { file: String, offset: u64, what: String },
-    /// The operating system refused.
+    /// A system call failed.
     Io { operation: Cow<'static, str>, path: String, errno: i32 },
-    /// An earlier write or sync failed: nothing more is written until a restart.
+    /// An earlier write or sync failed, so writes are disabled until a restart.
     ReadOnly { reason: String },
-    /// No room on the disk.
+    /// The disk is out of space.
     DiskFull { free_bytes: u64 },
-    /// A pool or queue is full; the caller may try again.
+    /// A pool or queue is full. The caller may retry.
     Full { what: Cow<'static, str> },
-    /// A fixed bound was exceeded.
+    /// A fixed limit was exceeded.
     Limit { name: Cow<'static, str>, wanted: u64, max: u64 },
-    /// A query wanted more memory than it may have.
+    /// A query exceeded its memory budget.
     Budget { wanted: u64, max: u64 },
     /// The request was cancelled or its deadline passed.
     Cancelled,
-    /// The store is closing, or the shard is gone.
+    /// The store is closing, or the shard no longer exists.
     Closed,
-    /// A request that makes no sense, said in a sentence.
+    /// The request is invalid. The string explains why.
     Invalid(String),
 }
 
 impl Error {
-    /// Returns whether a file or directory could not be removed from a disk that still takes writes. That loses nothing, so the
-    /// removal can be retried.
+    /// Returns whether removing a file or directory failed while the disk is still writable. No data is lost,
+    /// so the removal can be retried.
     pub fn is_failed_removal(&self) -> bool {
         matches!(self, Self::Io { operation, .. } if operation.starts_with("remove"))
             && !self.is_failed_write()
     }
 
-    /// Whether the disk failed to take something: a write, a sync or a new name. After that nothing it said before
-    /// can be relied on, and nothing more is written until a restart has read what is really there.
+    /// Returns whether the disk failed a write, a sync or a directory update. The state on disk is then
+    /// unknown, so the engine stops writing until a restart has reread it.
     pub fn is_failed_write(&self) -> bool {
         match self {
             Self::Io { operation, errno, .. } => match &**operation {
@@ -49,7 +49,7 @@ impl Error {
                 "read" | "open" | "length" | "list" | "free bytes" | "remove" | "remove folder" => {
                     *errno == libc::EROFS
                 }
-                // A name that is gone, or a process out of descriptors, says nothing about the disk.
+                // A missing file, or running out of descriptors or memory, does not indicate a disk failure.
                 _ => !matches!(*errno, libc::ENOENT | libc::EMFILE | libc::ENFILE | libc::ENOMEM),
             },
             Self::ReadOnly { .. } => true,
@@ -70,7 +70,9 @@ impl fmt::Display for Error {
             Self::ReadOnly { reason } => write!(f, "read-only: {reason}"),
             Self::DiskFull { free_bytes } => write!(f, "disk full: {free_bytes} bytes free"),
             Self::Full { what } => write!(f, "{what} is full"),
-            Self::Limit { name, wanted, max } => write!(f, "{name} exceeded: {wanted} wanted, {max} allowed"),
+            Self::Limit { name, wanted, max } => {
+                write!(f, "{name} exceeded: {wanted} requested, {max} allowed")
+            }
             Self::Budget { wanted, max } => {
                 write!(f, "query needs {wanted} bytes of memory, {max} are allowed")
             }
@@ -83,7 +85,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// A core of another node says in these bytes why it could not answer: docs/protocol/queries.md.
+/// The wire format of errors from remote queries. See docs/protocol/queries.md.
 impl Coded for Error {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
@@ -109,7 +111,7 @@ impl Coded for Error {
         Ok(match kind {
             0 => Self::Corrupted { file: text, offset: number, what: more },
             1 => {
-                let errno = i32::try_from(number).map_err(|_| Malformed("number of an error"))?;
+                let errno = i32::try_from(number).map_err(|_| Malformed("errno"))?;
                 Self::Io { operation: text.into(), path: more, errno }
             }
             2 => Self::ReadOnly { reason: text },
@@ -125,7 +127,8 @@ impl Coded for Error {
     }
 }
 
-/// All kinds have the same parts: errors are rare, and few bytes anyway.
+/// Encodes every variant as two strings and two numbers. Errors are rare and small, so the unused fields do
+/// not matter.
 fn put_parts(out: &mut Vec<u8>, kind: u8, texts: [&str; 2], numbers: [u64; 2]) {
     out.push(kind);
     for text in texts {

@@ -1,10 +1,11 @@
-//! One core's storage: WAL, cache, TSM files, compaction and scans.
+//! The storage engine of one core: WAL, cache, TSM files, compaction and scans.
 //!
-//! In reading order: [`model`] (points and batches), [`disk`] (the door), [`codec`], [`journal`], [`wal`], [`cache`],
-//! [`tsm`], [`index`], [`compact`], [`scan`], [`shard`], [`store`].
+//! Suggested reading order: [`model`] (points and batches), [`disk`] (the I/O abstraction), [`codec`],
+//! [`journal`], [`wal`], [`cache`], [`tsm`], [`index`], [`compact`], [`scan`], [`shard`], [`store`].
 //!
-//! What this crate does not know: tasks, clocks, sockets, query text, other cores. Time and seeds are arguments, long
-//! work comes in steps, and the disk is a door with a simulated side.
+//! This crate must not know about task spawning, clocks, sockets, query text or other cores. Callers pass in
+//! the time and random seeds, long operations run in bounded steps, and all disk access goes through a trait
+//! that also has a simulated implementation.
 
 pub mod cache;
 pub mod checksum;

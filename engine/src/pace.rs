@@ -1,8 +1,9 @@
-//! When long work gives way.
+//! Cooperative yielding for long-running work.
 //!
-//! The engine cannot sleep and does not know the executor: long work counts its units with [`Pace`] and gives way by
-//! returning `Pending` once; who runs next is decided outside. An executor that knows when a turn is over says so by
-//! [`ask_whether_a_turn_is_over`]: what work costs is an estimate, which can be off by several times.
+//! The engine does not depend on a particular executor. Long operations count their work in a [`YieldBudget`]
+//! and yield by returning `Pending` once, after which the executor decides which task runs next. Work
+//! estimates can be off by a large factor, so an executor that tracks time slices should also call
+//! [`set_preemption_check`].
 
 pub mod sorted;
 
@@ -14,20 +15,21 @@ thread_local! {
     static IS_TURN_OVER: Cell<fn() -> bool> = const { Cell::new(|| false) };
 }
 
-/// From now on all work of this thread asks `is_over` every [`PACE_ASKED_UNITS`], and gives way when it says yes.
+/// Installs a callback for this thread that is called every [`PACE_ASKED_UNITS`]. The current task yields if
+/// it returns true.
 pub fn ask_whether_a_turn_is_over(is_over: fn() -> bool) {
     IS_TURN_OVER.set(is_over);
 }
 
-/// Counts work and gives way to others after every [`PACE_UNITS`], and earlier when the turn is over.
+/// Counts work and yields after every [`PACE_UNITS`], or earlier if the time slice has ended.
 ///
-/// A unit is about a byte handled or a nanosecond of CPU, whichever is easier to know; between two yields lies well
-/// under a millisecond.
+/// A unit is roughly one byte processed or one nanosecond of CPU time, whichever is easier to estimate. The
+/// time between yields is well under a millisecond.
 #[derive(Debug, Default)]
 pub struct Pace {
-    /// Since the executor was last asked.
+    /// Units consumed since the last preemption check.
     unasked: Cell<u64>,
-    /// Before that, since the work last gave way.
+    /// Units consumed between the last yield and the last preemption check.
     asked: Cell<u64>,
 }
 
@@ -36,7 +38,7 @@ impl Pace {
         Self::default()
     }
 
-    /// Counts `units` of work done, and yields when it is time to.
+    /// Records `units` of work and yields if the budget or the time slice is used up.
     #[inline]
     pub async fn spent(&self, units: u64) {
         let unasked = self.unasked.get() + units;
@@ -47,7 +49,8 @@ impl Pace {
         self.ask(unasked).await;
     }
 
-    /// As [`spent`](Self::spent), of work that may have taken far longer: asks at once whether the turn is over.
+    /// Like [`consume`](Self::consume), but always runs the preemption check. Use it when the work may have
+    /// taken much longer than `units`.
     #[inline]
     pub async fn spent_at_least(&self, units: u64) {
         self.ask(self.unasked.get() + units).await;
@@ -71,11 +74,11 @@ mod tests {
 
     use super::*;
 
-    /// How many units, counted in hundreds, are spent until the work gives way.
+    /// Returns the number of units consumed, in steps of 100, before the first yield.
     fn units_until_it_gives_way() -> u64 {
         let pace = Pace::new();
         let turns = (1..).find(|_| block_on(poll_once(pace.spent(100))).is_none());
-        turns.expect("it gives way some time") * 100
+        turns.expect("the task eventually yields") * 100
     }
 
     #[test]
@@ -83,7 +86,10 @@ mod tests {
         assert_eq!(units_until_it_gives_way(), PACE_UNITS.next_multiple_of(100));
         ask_whether_a_turn_is_over(|| true);
         assert_eq!(units_until_it_gives_way(), PACE_ASKED_UNITS.next_multiple_of(100));
-        assert!(block_on(poll_once(Pace::new().spent_at_least(1))).is_none(), "nobody knows what it took");
+        assert!(
+            block_on(poll_once(Pace::new().spent_at_least(1))).is_none(),
+            "should check for preemption immediately"
+        );
         ask_whether_a_turn_is_over(|| false);
         assert_eq!(units_until_it_gives_way(), PACE_UNITS.next_multiple_of(100));
         assert!(block_on(poll_once(Pace::new().spent_at_least(1))).is_some());

@@ -1,15 +1,16 @@
-//! Memory pools of one core: reserve, give back, refuse.
+//! Per-core memory accounting.
 //!
-//! A pool is a counter with a limit. Pools do not borrow from each other, and a full one is an ordinary answer
-//! (`Error::Full`, or `Error::Budget` for queries). What cannot be known before (the cache's arenas) is charged after
-//! it was taken and checked before the next step, so that a pool is exceeded by one step at most.
+//! A pool is a byte counter with a limit. Pools do not borrow from each other, and a full pool is a normal
+//! outcome (`Error::Full`, or `Error::Budget` for queries). Memory whose size is not known in advance, such
+//! as the cache's arenas, is charged after allocation and checked before the next step. A pool therefore
+//! exceeds its limit by at most one step's allocations.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::error::{Error, Result};
 
-/// One pool of one core; cheap to clone.
+/// A handle to one of a core's memory pools. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Pool(Rc<State>);
 
@@ -22,14 +23,15 @@ struct State {
     refused: Cell<u64>,
 }
 
-/// Bytes taken from a pool; given back when dropped.
+/// Bytes reserved from a pool. They are released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     pool: Pool,
     bytes: u64,
 }
 
-/// Bytes that one thing holds of a pool, as far as it is known; they may exceed the limit. Given back when dropped.
+/// Tracks an object's memory use in a pool. Unlike a [`Reservation`], it may exceed the limit. The bytes are
+/// released on drop.
 #[derive(Debug)]
 pub struct Charge {
     pool: Pool,
@@ -41,7 +43,7 @@ impl Charge {
         Self { pool: pool.clone(), bytes: 0 }
     }
 
-    /// From now on it holds so many.
+    /// Sets the charged amount to `bytes`.
     pub fn set(&mut self, bytes: u64) {
         self.pool.charge(bytes);
         self.pool.give_back(self.bytes);
@@ -60,12 +62,12 @@ impl Drop for Charge {
 }
 
 impl Pool {
-    /// `name` stands in the error of a full pool; `max` in bytes.
+    /// Creates a pool with a limit of `max` bytes. `name` appears in the error when the pool is full.
     pub fn new(name: &'static str, max: u64) -> Self {
         Self(Rc::new(State { name, max, used: Cell::new(0), peak: Cell::new(0), refused: Cell::new(0) }))
     }
 
-    /// Takes `bytes`, or `Error::Full`.
+    /// Reserves `bytes`, or returns `Error::Full`.
     pub fn reserve(&self, bytes: u64) -> Result<Reservation> {
         if self.0.used.get().saturating_add(bytes) > self.0.max {
             self.0.refused.set(self.0.refused.get() + 1);
@@ -75,17 +77,21 @@ impl Pool {
         Ok(Reservation { pool: self.clone(), bytes })
     }
 
-    /// Counts bytes that are already taken; may exceed the limit.
+    /// Accounts for bytes that are already allocated. This may exceed the limit.
     pub fn charge(&self, bytes: u64) {
         let used = self.0.used.get().saturating_add(bytes);
         self.0.used.set(used);
         self.0.peak.set(self.0.peak.get().max(used));
     }
 
-    /// Gives charged bytes back.
+    /// Releases previously charged bytes.
     pub fn give_back(&self, bytes: u64) {
         let used = self.0.used.get();
-        debug_assert!(bytes <= used, "BUG: pool {} gets back {bytes} of {used}", self.0.name);
+        debug_assert!(
+            bytes <= used,
+            "BUG: {}: released {bytes} bytes but only {used} are in use",
+            self.0.name
+        );
         self.0.used.set(used.saturating_sub(bytes));
     }
 
@@ -105,17 +111,17 @@ impl Pool {
         self.0.used.get() >= self.0.max
     }
 
-    /// (greatest use so far, reservations refused).
+    /// Returns the peak usage in bytes and the number of rejected reservations.
     pub fn history(&self) -> (u64, u64) {
         (self.0.peak.get(), self.0.refused.get())
     }
 
-    /// The error of a pool without room; counts nothing.
+    /// Returns this pool's `Error::Full` without counting a rejection.
     pub fn full(&self) -> Error {
         Error::Full { what: self.0.name.into() }
     }
 
-    /// Counts a refusal decided by the owner of the pool, and makes its error.
+    /// Counts a rejection made by the caller and returns this pool's `Error::Full`.
     pub fn refuse(&self) -> Error {
         self.0.refused.set(self.0.refused.get() + 1);
         self.full()
@@ -127,12 +133,12 @@ impl Reservation {
         self.bytes
     }
 
-    /// What its pool has left.
+    /// Returns the number of bytes still available in the pool.
     pub fn free(&self) -> u64 {
         self.pool.free()
     }
 
-    /// Takes more; on `Error::Full` the reservation stays as it was.
+    /// Reserves `bytes` more. On `Error::Full` the reservation is unchanged.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
         let more = self.pool.reserve(bytes)?;
         self.bytes += more.bytes;
@@ -140,7 +146,7 @@ impl Reservation {
         Ok(())
     }
 
-    /// Gives some back.
+    /// Releases up to `bytes` of the reservation.
     pub fn shrink(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
@@ -161,17 +167,16 @@ pub struct PoolLimits {
     pub write_bytes: u64,
     /// Active series: keys, hash table, shapes, field types.
     pub index_bytes: u64,
-    /// Blocks and key pages kept of TSM files.
+    /// Cached TSM blocks and key pages.
     pub block_cache_bytes: u64,
     /// Running scans.
     pub query_bytes: u64,
-    /// Buffers of snapshots and merges.
+    /// Buffers for snapshots and compactions.
     pub compaction_bytes: u64,
 }
 
 impl PoolLimits {
-    /// A core's share split: of `bytes`, three eighths for writes, a quarter for the index, an eighth for each of the
-    /// rest.
+    /// Divides a core's memory: 3/8 for writes, 1/4 for the index and 1/8 for each other pool.
     pub fn split(bytes: u64) -> Self {
         let eighth = bytes / 8;
         Self {
@@ -213,9 +218,9 @@ mod tests {
     #[test]
     fn a_full_pool_refuses_and_takes_again_what_was_given_back() {
         let pool = Pool::new("write pool", 100);
-        let mut held = pool.reserve(60).expect("room");
+        let mut held = pool.reserve(60).expect("pool has capacity");
         assert_eq!(pool.reserve(41).expect_err("full"), Error::Full { what: "write pool".into() });
-        held.grow(40).expect("room");
+        held.grow(40).expect("pool has capacity");
         assert!(pool.is_full() && held.grow(1).is_err());
         held.shrink(10);
         assert_eq!(pool.free(), 10);

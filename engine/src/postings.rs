@@ -1,12 +1,13 @@
-//! Sorted series positions, the operations on such sets, and their bytes.
+//! Postings lists: sorted series positions, with set operations and an encoding.
 //!
 //! ```text
-//! varint count · u8 form
-//! form 0 runs:    varint runs · (varint gap, varint length - 1) each
-//! form 1 packed:  groups of 128 gaps: u8 width · packed gaps - the last group may be shorter
+//! varint count · u8 format
+//! format 0, runs:    varint run count · per run: varint gap · varint (length - 1)
+//! format 1, packed:  per group of up to 128 gaps: u8 width · packed gaps
 //! ```
-//! A gap is the number of positions left out since the one before; the first counts from 0. Series of one measurement
-//! mostly follow each other, so runs win there; values of a tag are spread, so gaps are packed.
+//! A gap is the number of positions skipped since the previous one, or since 0 for the first. Runs suit
+//! measurements, whose series are mostly consecutive. Packed gaps suit tag values, whose series are spread
+//! out.
 
 use crate::codec::DecodeError;
 use crate::codec::bitpack::{pack, packed_len, unpack, width_of};
@@ -16,10 +17,10 @@ const RUNS: u8 = 0;
 const PACKED: u8 = 1;
 const GROUP: usize = 128;
 
-/// Strictly ascending positions of series: in one file, or in the active index.
+/// Strictly ascending series positions within one file or the active index.
 pub type Positions = Vec<u32>;
 
-/// Appends a single position, as [`encode`] does.
+/// Appends a list with a single position, in the same format as [`encode`].
 pub fn encode_one(position: u32, out: &mut Vec<u8>) {
     out.extend_from_slice(&[1, RUNS, 1]);
     put_varint(out, u64::from(position));
@@ -63,7 +64,7 @@ pub fn encode(positions: &[u32], out: &mut Vec<u8>) {
     }
 }
 
-/// Takes positions below `end` off the front of `bytes` and appends them to `out`.
+/// Decodes a list, appends it to `out` and advances `bytes`. Fails if a position is not below `end`.
 pub fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), DecodeError> {
     const BAD: DecodeError = DecodeError("positions");
     let count = take_count(bytes, end as usize)?;
@@ -109,7 +110,7 @@ pub fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), De
     }
 }
 
-/// In both.
+/// Returns the positions that are in both lists.
 pub fn intersect(a: &[u32], b: &[u32]) -> Positions {
     let (small, large) = if a.len() <= b.len() { (a, b) } else { (b, a) };
     let mut out = Vec::with_capacity(small.len());
@@ -123,7 +124,7 @@ pub fn intersect(a: &[u32], b: &[u32]) -> Positions {
     out
 }
 
-/// In `a` and not in `b`.
+/// Returns the positions that are in `a` but not in `b`.
 pub fn subtract(a: &[u32], b: &[u32]) -> Positions {
     let mut rest = b;
     a.iter()
@@ -135,7 +136,7 @@ pub fn subtract(a: &[u32], b: &[u32]) -> Positions {
         .collect()
 }
 
-/// In either.
+/// Returns the positions that are in either list.
 pub fn union(a: &[u32], b: &[u32]) -> Positions {
     let mut out = Vec::with_capacity(a.len() + b.len());
     let (mut a, mut b) = (a, b);
@@ -149,7 +150,7 @@ pub fn union(a: &[u32], b: &[u32]) -> Positions {
     out
 }
 
-/// In any of many sets, which may be long: sorted once instead of merged pairwise.
+/// Returns the union of many lists. Sorts their concatenation once instead of merging them pairwise.
 pub fn union_all(sets: &[Positions]) -> Positions {
     match sets {
         [] => Vec::new(),
@@ -164,7 +165,7 @@ pub fn union_all(sets: &[Positions]) -> Positions {
     }
 }
 
-/// Index of the first element not below `position`: doubling steps, then a binary search.
+/// Returns the index of the first element that is at least `position`, using an exponential search.
 fn gallop(sorted: &[u32], position: u32) -> usize {
     let mut step = 1;
     while step < sorted.len() && sorted[step - 1] < position {
@@ -188,7 +189,8 @@ mod tests {
     proptest! {
         #[test]
         fn operations_agree_with_plain_sets(a in set(), b in set()) {
-            let (left, right): (Vec<u32>, Vec<u32>) = (a.iter().copied().collect(), b.iter().copied().collect());
+            let (left, right): (Vec<u32>, Vec<u32>) =
+                (a.iter().copied().collect(), b.iter().copied().collect());
             prop_assert_eq!(intersect(&left, &right), a.intersection(&b).copied().collect::<Vec<_>>());
             prop_assert_eq!(union(&left, &right), a.union(&b).copied().collect::<Vec<_>>());
             prop_assert_eq!(subtract(&left, &right), a.difference(&b).copied().collect::<Vec<_>>());
@@ -199,7 +201,10 @@ mod tests {
         }
 
         #[test]
-        fn positions_come_back(mut set in proptest::collection::btree_set(any::<u32>(), 0..400), run in 0u32..1000) {
+        fn positions_round_trip(
+            mut set in proptest::collection::btree_set(any::<u32>(), 0..400),
+            run in 0u32..1000,
+        ) {
             set.extend(5000..5000 + run);
             set.remove(&u32::MAX);
             let positions: Vec<u32> = set.into_iter().collect();

@@ -1,32 +1,33 @@
-//! Counters of one core's store: plain numbers, read by copying. They only grow, except those called `…_now`.
+//! Statistics of one core's store, read by copying. Fields that end in `_now` are gauges, and the other
+//! numbers are monotonic counters.
 
 use std::collections::HashSet;
 
 use crate::model::ShardId;
 
-/// What was written to a shard since its store was opened.
+/// Write counters of a shard since the store was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardWrites {
     pub batches: u64,
     pub points: u64,
     pub values: u64,
-    /// Rows refused for a field type conflict.
+    /// Rows rejected because of a field type conflict.
     pub points_dropped: u64,
-    /// Rows that the cache did not take.
+    /// Rows rejected because the cache was full.
     pub points_full: u64,
 }
 
-/// What a shard holds, and what was written to it.
+/// The current size and write counters of a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardStats {
     pub shard: ShardId,
-    /// Within the data's folder.
+    /// The shard's path relative to the data directory.
     pub folder: String,
     pub writes: ShardWrites,
     pub cache_bytes_now: u64,
     pub tsm_files_now: u64,
     pub tsm_bytes_now: u64,
-    /// Of the file or cache that has the most: others may have further ones.
+    /// A lower bound: the series count of the file or cache that has the most series.
     pub series_now: u64,
 }
 
@@ -34,36 +35,38 @@ pub struct ShardStats {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShardsStats {
     pub shards: Vec<ShardStats>,
-    /// Hashes of the names of all their measurements: of millions of names no more is held than it takes to count them.
+    /// Hashes of the shards' measurement names. Hashes are enough to count them and stay small with millions
+    /// of names.
     pub measurements: HashSet<u64>,
 }
 
-/// See the field docs; bytes and counts since the store was opened.
+/// Statistics of a store. Counters start at zero when the store is opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
     // writes
     pub batches_written: u64,
     pub points_written: u64,
     pub values_written: u64,
-    /// Rows refused for a field type conflict.
+    /// Rows rejected because of a field type conflict.
     pub points_dropped: u64,
-    /// Writes refused because the write pool was full.
+    /// Writes rejected because the write pool was full.
     pub writes_refused: u64,
-    /// Rows that a cache did not take; their writes were answered with an error.
+    /// Rows rejected because a cache was full. Their writes returned an error.
     pub points_full: u64,
-    /// Group commits: one WAL write each.
+    /// Group commits, each of which is one WAL write.
     pub wal_writes: u64,
     pub wal_bytes: u64,
     pub wal_bytes_now: u64,
     pub wal_segments_now: u64,
     pub wal_spares_now: u64,
     pub wal_bytes_max_now: u64,
-    /// Bytes of batches found in WALs at start, or written since, that wait for their place in the caches.
+    /// Bytes of batches, replayed from the WAL or written since startup, that are not yet applied to the
+    /// caches.
     pub backlog_bytes_now: u64,
-    /// Entries read back from WALs at start.
+    /// WAL entries replayed at startup.
     pub wal_entries_replayed: u64,
     pub wal_records_replayed: u64,
-    /// Damages found in WALs at start; [`Store::replays`](crate::store::Store::replays) lists them.
+    /// Corrupt WAL regions found at startup. [`Store::replays`](crate::store::Store::replays) lists them.
     pub wal_damages: u64,
 
     // cache
@@ -73,7 +76,7 @@ pub struct Stats {
     pub index_bytes_now: u64,
     pub write_pool_used_now: u64,
     pub write_pool_max_now: u64,
-    /// Reservations refused.
+    /// Rejected reservations.
     pub write_pool_refused: u64,
     pub index_pool_used_now: u64,
     pub index_pool_max_now: u64,
@@ -83,7 +86,7 @@ pub struct Stats {
     pub query_pool_refused: u64,
     pub compaction_pool_used_now: u64,
     pub compaction_pool_max_now: u64,
-    /// The most the compaction pool ever held.
+    /// Peak usage of the compaction pool.
     pub compaction_pool_peak_now: u64,
     pub block_cache_bytes_now: u64,
     pub block_cache_max_now: u64,
@@ -101,22 +104,22 @@ pub struct Stats {
     pub compactions_full: u64,
     pub compaction_bytes_read: u64,
     pub compaction_bytes_written: u64,
-    /// Blocks taken over by copying their bytes.
+    /// Blocks copied without being decoded.
     pub compaction_blocks_copied: u64,
-    /// Blocks decoded and encoded anew.
+    /// Blocks that were decoded and re-encoded.
     pub compaction_blocks_merged: u64,
     pub compaction_errors: u64,
-    /// Merges begun again with fewer files because their memory was not enough.
+    /// Compactions restarted with fewer input files because they ran out of memory.
     pub compactions_narrowed: u64,
-    /// Merges under way.
+    /// Compactions in progress.
     pub compactions_now: u64,
 
     // scrub
-    /// Rounds through all files.
+    /// Scrub passes over all files.
     pub scrubs: u64,
     pub scrub_files: u64,
     pub scrub_bytes: u64,
-    /// Pieces that are damaged or could not be read.
+    /// File regions that were corrupt or unreadable.
     pub scrub_damaged: u64,
 
     // files

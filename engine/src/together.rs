@@ -1,10 +1,10 @@
-//! Futures side by side in one task.
+//! Runs several futures concurrently within one task.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::Poll;
 
-/// Runs futures side by side in one task; their values in order.
+/// Polls all futures concurrently and returns their outputs in input order.
 pub async fn together<T, F: Future<Output = T>>(futures: Vec<F>) -> Vec<T> {
     let mut running: Vec<(Option<Pin<Box<F>>>, Option<T>)> =
         futures.into_iter().map(|future| (Some(Box::pin(future)), None)).collect();

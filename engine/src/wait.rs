@@ -1,25 +1,26 @@
-//! Waiting inside one core: a signal that wakes whoever waits for it, and a gate one task passes at a time.
+//! Synchronization between the tasks of one core: a broadcast signal and an async mutex.
 //!
-//! Both are plain single-threaded state; they know no executor. A dropped waiter leaves nothing behind.
+//! Both are single-threaded and work with any executor. Waiting is cancellation safe.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Wakes all who wait. Cheap to clone.
+/// A notification that wakes all waiting tasks. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Signal(Rc<SignalState>);
 
 #[derive(Debug, Default)]
 struct SignalState {
     raised: Cell<u64>,
-    /// In the order of their numbers.
+    /// Registered wakers, sorted by waiter number.
     waiting: RefCell<Vec<(u64, Waker)>>,
     next: Cell<u64>,
 }
 
-/// A place among those who wait, until it is dropped: a waker keeps the memory of its whole task.
+/// A registration that removes its waker on drop, because a leftover waker would keep its whole task
+/// allocated.
 struct Waiter<'a> {
     state: &'a SignalState,
     number: u64,
@@ -41,7 +42,8 @@ impl Waiter<'_> {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         if let Ok(at) = self.position() {
-            // Dropped after the list is free again: it may be the last of a task that waits here, too.
+            // Drop the waker only after the borrow ends. It may be the last reference to a task that also
+            // waits on this signal.
             let _waker = self.state.waiting.borrow_mut().remove(at);
         }
     }
@@ -52,7 +54,7 @@ impl Signal {
         Self::default()
     }
 
-    /// Wakes everyone who waits now.
+    /// Wakes all tasks that are currently waiting.
     pub fn raise(&self) {
         self.0.raised.set(self.0.raised.get() + 1);
         let waiting = self.0.waiting.take();
@@ -61,12 +63,13 @@ impl Signal {
         }
     }
 
-    /// How often it was raised: take it before the check that precedes [`Signal::after`], so that no raise is missed.
+    /// Returns how often the signal has been raised. To avoid missing a wakeup, read this before checking the
+    /// condition and pass it to [`Signal::after`].
     pub fn count(&self) -> u64 {
         self.0.raised.get()
     }
 
-    /// Waits until it has been raised more than `seen` times.
+    /// Waits until the signal has been raised more than `seen` times.
     pub async fn after(&self, seen: u64) {
         let waiter = Waiter { state: &self.0, number: self.0.next.replace(self.0.next.get() + 1) };
         poll_fn(|context| {
@@ -79,7 +82,7 @@ impl Signal {
         .await;
     }
 
-    /// Waits until `ready` holds; it is asked again whenever the signal is raised.
+    /// Waits until `ready` returns true, checking again each time the signal is raised.
     pub async fn until(&self, ready: impl Fn() -> bool) {
         loop {
             let seen = self.count();
@@ -91,14 +94,14 @@ impl Signal {
     }
 }
 
-/// One task passes at a time; the others wait, woken together when it leaves.
+/// An async mutex for the tasks of one core. Unlocking wakes all waiters.
 #[derive(Debug, Clone, Default)]
 pub struct Gate {
     taken: Rc<Cell<bool>>,
     left: Signal,
 }
 
-/// Held while inside a [`Gate`].
+/// Unlocks a [`LocalMutex`] on drop.
 #[derive(Debug)]
 pub struct Inside(Gate);
 

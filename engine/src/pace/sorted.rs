@@ -1,13 +1,13 @@
-//! Lists of any length put in order, merged and let go of, giving way in between: an answer may name a million series.
+//! Sorts, merges and drops long lists while yielding regularly. A query result may list a million series.
 
 use super::Pace;
 
-/// Items handled in one go.
+/// Number of items sorted without yielding.
 const RUN: usize = 256;
-/// Nanoseconds, about, that an item takes to be compared and moved, or dropped.
+/// Estimated nanoseconds to compare and move an item, or to drop it.
 const ITEM_NS: u64 = 60;
 
-/// The items in ascending order, each once. Quick where they are in order, or made of a few parts that are.
+/// Sorts and deduplicates `items`. This is fast if they are already sorted or consist of a few sorted runs.
 pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
     let mut in_order = 1;
     while in_order < items.len() && items[in_order - 1] < items[in_order] {
@@ -20,7 +20,7 @@ pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
     let mut runs: Vec<Vec<T>> = Vec::new();
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
-        // A list that grows is copied at once, however long it is.
+        // Preallocate, because growing the vector would copy all of it without yielding.
         let mut run: Vec<T> = Vec::with_capacity(if runs.is_empty() { in_order } else { RUN });
         while let Some(next) = items.next_if(|next| run.last().is_none_or(|last| last < next)) {
             run.push(next);
@@ -34,7 +34,7 @@ pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
         }
         runs.push(run);
     }
-    // Pairwise, so that each item moves as often as the logarithm of the runs.
+    // Merge pairwise, so that each item moves O(log runs) times.
     while runs.len() > 1 {
         let mut merged = Vec::with_capacity(runs.len().div_ceil(2));
         let mut pairs = runs.into_iter();
@@ -49,7 +49,7 @@ pub async fn sorted<T: Ord>(items: Vec<T>, pace: &Pace) -> Vec<T> {
     runs.pop().unwrap_or_default()
 }
 
-/// What is in either of two ascending lists, each item once.
+/// Merges two sorted lists and removes duplicates.
 pub async fn union<T: Ord>(left: Vec<T>, right: Vec<T>, pace: &Pace) -> Vec<T> {
     if left.is_empty() || right.is_empty() {
         return if left.is_empty() { right } else { left };
@@ -72,7 +72,7 @@ pub async fn union<T: Ord>(left: Vec<T>, right: Vec<T>, pace: &Pace) -> Vec<T> {
     }
 }
 
-/// Drops items.
+/// Drops the items one at a time, yielding regularly.
 pub async fn let_go<T>(items: impl IntoIterator<Item = T>, pace: &Pace) {
     for item in items {
         drop(item);
