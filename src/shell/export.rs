@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use super::answer::{Series, plain};
 use super::connection::{Ask, Connection};
+use super::export_file::ExportFile;
 use super::flags::Flags;
 use super::format::{Format, SchemaSource, Surroundings, formatter};
-use super::output_file::OutputKind;
 use super::query::schema_source;
 use super::session::Session;
 use crate::influxql::quote_ident;
@@ -25,18 +25,18 @@ const CHUNK_ROWS: u64 = 10_000;
 /// Writes to the file that the flags name, or to standard output.
 pub fn run(session: &Session, flags: &Flags) -> Result {
     let told = |error: io::Error| format!("{}: {error}", flags.path);
-    // A wrong password or database name must not destroy the previous export.
+    // A wrong password or database name must not truncate a file that is written in place.
     let mut statements = Vec::new();
     let places = export_statements(&session.connection, &flags.database, &mut statements)?;
     let export = |out: &mut dyn Write| {
         out.write_all(&statements).map_err(told)?;
         places.iter().try_for_each(|place| export_policy(&session.connection, place, out))
     };
-    let file: Box<dyn Write> = match flags.path.as_str() {
-        "" | "-" => Box::new(io::stdout().lock()),
-        path => Box::new(OutputKind::Export.create(Path::new(path)).map_err(told)?),
+    let mut file = match flags.path.as_str() {
+        "" | "-" => ExportFile::stdout(),
+        path => ExportFile::create(Path::new(path)).map_err(told)?,
     };
-    let mut out = BufWriter::new(file);
+    let mut out = BufWriter::new(&mut file);
     if flags.compressed {
         let mut zipped = GzEncoder::new(out, Compression::fast());
         export(&mut zipped)?;
@@ -44,7 +44,9 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     } else {
         export(&mut out)?;
     }
-    out.flush().map_err(told)
+    out.flush().map_err(told)?;
+    drop(out);
+    file.commit().map_err(told)
 }
 
 /// A policy with its database; the statements that make both come first.

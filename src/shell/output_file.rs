@@ -1,17 +1,12 @@
-//! Output files that the user names. An existing file is replaced only if it is empty or holds earlier output
-//! of the same kind, so a mistyped path destroys nothing and a repeated command still works.
+//! Output files that the user names. An existing file is replaced only if it is empty or looks like earlier
+//! output of the same kind, which guards against a mistyped path while a repeated command still works.
 
-use std::ffi::CStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Seek};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use flate2::read::GzDecoder;
-
-/// Query results can have any format, so an extended attribute identifies them.
-const RESULTS_ATTRIBUTE: &CStr = c"user.tidemark.results";
 
 /// Enough for the first lines of an export or a rejects file with names of the maximum length.
 const HEAD_BYTES: u64 = 4096;
@@ -39,6 +34,18 @@ impl OutputKind {
 
     /// As [`create`](Self::create), but keeps earlier output.
     pub fn append(self, path: &Path) -> io::Result<File> {
+        self.check(path)?;
+        let mode = if self == Self::Results { 0o666 } else { 0o600 };
+        let file = File::options().create(true).append(true).mode(mode).open(path)?;
+        if self != Self::Results && file.metadata()?.is_file() {
+            // Best effort, because some file systems have no modes.
+            let _ = file.set_permissions(Permissions::from_mode(mode));
+        }
+        Ok(file)
+    }
+
+    /// Fails if `path` is a file that this kind of output must not replace.
+    pub fn check(self, path: &Path) -> io::Result<()> {
         // Devices and pipes have no content to lose.
         let has_content = fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
         if has_content && !self.wrote(File::open(path)?)? {
@@ -46,21 +53,10 @@ impl OutputKind {
                 "the file exists and is not earlier output of this command: remove it, or name another";
             return Err(io::Error::new(ErrorKind::AlreadyExists, message));
         }
-        let mode = if self == Self::Results { 0o666 } else { 0o600 };
-        let file = File::options().create(true).append(true).mode(mode).open(path)?;
-        // Both are best effort, because some file systems have neither attributes nor modes.
-        if self == Self::Results {
-            // SAFETY: the descriptor is open, and the name and the one-byte value outlive the call.
-            unsafe {
-                libc::fsetxattr(file.as_raw_fd(), RESULTS_ATTRIBUTE.as_ptr(), c"1".as_ptr().cast(), 1, 0)
-            };
-        } else if file.metadata()?.is_file() {
-            let _ = file.set_permissions(Permissions::from_mode(mode));
-        }
-        Ok(file)
+        Ok(())
     }
 
-    /// Returns whether the file holds output of this kind.
+    /// Returns whether the file looks like output of this kind.
     fn wrote(self, file: File) -> io::Result<bool> {
         Ok(match self {
             Self::Export => is_export(&head(file)?),
@@ -70,12 +66,23 @@ impl OutputKind {
                 let mut lines = head.lines();
                 starts.iter().all(|start| lines.next().is_some_and(|line| line.starts_with(start)))
             }
-            // SAFETY: the descriptor is open, and a size of 0 asks only for the value's length.
-            Self::Results => unsafe {
-                libc::fgetxattr(file.as_raw_fd(), RESULTS_ATTRIBUTE.as_ptr(), std::ptr::null_mut(), 0) >= 0
-            },
+            Self::Results => {
+                let mut head = Vec::new();
+                file.take(HEAD_BYTES).read_to_end(&mut head)?;
+                may_be_results(&head)
+            }
         })
     }
+}
+
+/// Returns whether a file that begins with `head` may hold query results. CSV can be almost any text, so this
+/// rules out only binary files, and those that begin with a comment, as exports and scripts do.
+fn may_be_results(head: &[u8]) -> bool {
+    // The head may end within a character.
+    let is_utf8 = std::str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none());
+    // Later lines hold string values, which may contain NUL.
+    let mut first_line = head.iter().take_while(|byte| **byte != b'\n');
+    is_utf8 && !head.starts_with(b"#") && first_line.all(|byte| *byte != 0)
 }
 
 /// Returns whether a file that begins with `head` is an export. A hand-written import file has the same

@@ -25,7 +25,7 @@ use super::{Damages, in_wal, rows};
 use crate::influxql::duration::format_duration_go;
 use crate::influxql::quote_ident;
 use crate::shell::export::{policy_statement, put_context};
-use crate::shell::output_file::OutputKind;
+use crate::shell::export_file::ExportFile;
 
 /// Whether nothing is damaged.
 pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
@@ -34,11 +34,11 @@ pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Resul
         in_wal::bring_into_files(place, &scratch.0)?;
     }
     let shards = place.shards()?;
-    let file: Box<dyn Write> = match path.filter(|path| *path != Path::new("-")) {
-        None => Box::new(io::stdout().lock()),
-        Some(path) => Box::new(OutputKind::Export.create(path).map_err(named(path))?),
+    let mut file = match path.filter(|path| *path != Path::new("-")) {
+        None => ExportFile::stdout(),
+        Some(path) => ExportFile::create(path).map_err(named(path))?,
     };
-    let mut out = BufWriter::with_capacity(1 << 20, file);
+    let mut out = BufWriter::with_capacity(1 << 20, &mut file);
     let mut damages = Damages::default();
     place.damages.iter().for_each(|damage| damages.tell(damage));
     let written = match is_compressed {
@@ -49,8 +49,20 @@ pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Resul
             written.and_then(|()| zipped.finish().map(drop))
         }
     };
-    super::ended(written.and_then(|()| out.flush()))?;
+    let written = written.and_then(|()| out.flush());
+    drop(out);
+    super::ended(written.and_then(|()| commit(file, &damages)))?;
     Ok(damages.is_none())
+}
+
+fn commit(file: ExportFile, damages: &Damages) -> io::Result<()> {
+    if damages.is_none() {
+        return file.commit();
+    }
+    if let Some(path) = file.commit_incomplete()? {
+        errln!("note: the previous export is unchanged; the readable data is in {}", path.display());
+    }
+    Ok(())
 }
 
 fn all(

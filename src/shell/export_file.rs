@@ -1,0 +1,155 @@
+//! The destination of an export. A regular file is written under a temporary name in the same directory, synced
+//! and renamed, so an export that fails leaves the previous one intact.
+//!
+//! Devices, pipes and open descriptors such as `/dev/stdout` are written in place, and so is a file in a
+//! directory where the user cannot create another.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind, Seek, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use super::output_file::OutputKind;
+
+/// Linux follows at most this many symbolic links in one path.
+const LINKS_MAX: usize = 40;
+
+/// An export in progress. Dropping it before [`commit`](Self::commit) removes the temporary file.
+pub enum ExportFile {
+    InPlace(Box<dyn Write>),
+    Staged(Staged),
+}
+
+/// A temporary file that is to replace `target`.
+pub struct Staged {
+    file: File,
+    path: PathBuf,
+    target: PathBuf,
+    /// The file is complete, and must not be removed.
+    is_kept: bool,
+}
+
+impl ExportFile {
+    pub fn stdout() -> Self {
+        Self::InPlace(Box::new(io::stdout().lock()))
+    }
+
+    /// Fails if `path` is a file that is not an earlier export, or that the user may not write.
+    pub fn create(path: &Path) -> io::Result<Self> {
+        let in_place = || OutputKind::Export.create(path).map(|file| Self::InPlace(Box::new(file)));
+        let Some(target) = regular_file(path)? else { return in_place() };
+        let previous = match target.exists() {
+            true => Some(OutputKind::Export.append(&target)?.metadata()?),
+            false => None,
+        };
+        let name = format!("tidemark-export-{:016x}.partial", RandomState::new().hash_one(0));
+        let path = target.with_file_name(name);
+        let file = match File::options().read(true).write(true).create_new(true).mode(0o600).open(&path) {
+            Ok(file) => file,
+            Err(error) if is_forbidden(&error) => return in_place(),
+            Err(error) => return Err(error),
+        };
+        if let Some(previous) = previous {
+            // Best effort: only root can give a file to another user.
+            let _ = fchown(&file, Some(previous.uid()), Some(previous.gid()));
+        }
+        Ok(Self::Staged(Staged { file, path, target, is_kept: false }))
+    }
+
+    /// Puts the export in place. A regular file is durable when this returns.
+    pub fn commit(mut self) -> io::Result<()> {
+        self.flush()?;
+        let Self::Staged(staged) = &mut self else { return Ok(()) };
+        staged.file.sync_all()?;
+        // Another program may have created the target during the export.
+        OutputKind::Export.check(&staged.target)?;
+        match fs::rename(&staged.path, &staged.target) {
+            Ok(()) => staged.is_kept = true,
+            // The target is a mount point, or another user's file in a sticky directory.
+            Err(error) if error.kind() == ErrorKind::ResourceBusy || is_forbidden(&error) => {
+                return staged.copy_to_target();
+            }
+            Err(error) => return Err(error),
+        }
+        staged.sync_directory()
+    }
+
+    /// As [`commit`](Self::commit), for an export that lacks data. If it would replace an earlier export, it
+    /// keeps its temporary name, which is returned.
+    pub fn commit_incomplete(mut self) -> io::Result<Option<PathBuf>> {
+        match &mut self {
+            Self::Staged(staged) if fs::metadata(&staged.target).is_ok_and(|target| target.len() > 0) => {
+                staged.file.sync_all()?;
+                staged.is_kept = true;
+                staged.sync_directory().map(|()| Some(staged.path.clone()))
+            }
+            _ => self.commit().map(|()| None),
+        }
+    }
+
+    fn writer(&mut self) -> &mut dyn Write {
+        match self {
+            Self::InPlace(out) => out,
+            Self::Staged(staged) => &mut staged.file,
+        }
+    }
+}
+
+impl Write for ExportFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.writer().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.writer().flush()
+    }
+}
+
+impl Staged {
+    /// Overwrites the target in place. If that fails, the temporary file is the only export left, and stays.
+    fn copy_to_target(&mut self) -> io::Result<()> {
+        self.file.rewind()?;
+        let mut target = OutputKind::Export.create(&self.target)?;
+        let copied = io::copy(&mut self.file, &mut target).and_then(|_| target.sync_all());
+        self.is_kept = copied.is_err();
+        copied.map_err(|error| io::Error::other(format!("{error}; the export is in {}", self.path.display())))
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        match File::open(self.path.with_file_name(".")).and_then(|directory| directory.sync_all()) {
+            // A directory may be write-only, and some network file systems cannot sync one.
+            Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::InvalidInput => Ok(()),
+            synced => synced,
+        }
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if !self.is_kept {
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+fn is_forbidden(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
+}
+
+/// Follows symbolic links to a regular file, which need not exist. Returns `None` for anything else.
+fn regular_file(path: &Path) -> io::Result<Option<PathBuf>> {
+    let mut path = std::path::absolute(path)?;
+    for _ in 0..LINKS_MAX {
+        let Some(directory) = path.parent() else { break };
+        match fs::symlink_metadata(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(path)),
+            Err(error) => return Err(error),
+            Ok(metadata) if !metadata.is_symlink() => return Ok(metadata.is_file().then_some(path)),
+            // The link stands for an open descriptor, whose holder would not see a new file.
+            Ok(_) if fs::canonicalize(directory)?.starts_with("/proc") => break,
+            Ok(_) => path = directory.join(fs::read_link(&path)?),
+        }
+    }
+    Ok(None)
+}
