@@ -73,3 +73,22 @@ fn an_import_can_replace_the_default_policy_of_its_own_database() {
     );
     assert_eq!((run.status, run.err.as_str()), (0, ""));
 }
+
+#[test]
+fn a_user_who_can_only_write_imports_an_export_into_an_existing_database() {
+    let mut node = node_with_point();
+    let path = node.data().join("export");
+    assert_eq!(shell(&node, &["-export", "-database", "d", "-path", path.to_str().expect("text")]).err, "");
+    node.client().query(
+        "",
+        "CREATE USER root WITH PASSWORD 'p' WITH ALL PRIVILEGES; CREATE USER w WITH PASSWORD 'p'; \
+         GRANT WRITE ON d TO w",
+    );
+    node.stop();
+    node.configuration = format!("auth-enabled = true\n{}", node.configuration);
+    node.start_again();
+    let run = import(&node, &path, &["-username", "w", "-password", "p"]);
+    assert_eq!(run.status, 0, "{}", run.err);
+    std::fs::write(&path, "CREATE DATABASE other\n").expect("written");
+    assert_eq!(import(&node, &path, &["-username", "w", "-password", "p"]).status, 1);
+}

@@ -56,6 +56,12 @@ impl Statements {
         }
         let existing = match (&self.existing_policies[database], statement) {
             (Ok(existing), _) => existing,
+            // A user who can only write cannot list the policies, or change them.
+            (Err(_), _) if is_listed(connection, database)? => {
+                return Ok(Outcome::Kept(format!(
+                    "database {database} already exists and is not changed by: {text}"
+                )));
+            }
             // It never changes a policy.
             (Err(_), Statement::CreateDatabase(_)) => return execute(connection, text),
             (Err(error), _) => return Ok(Outcome::Failed(error.clone())),
@@ -112,13 +118,21 @@ fn execute(connection: &Connection, text: &str) -> Result<Outcome, Failure> {
     })
 }
 
+/// Returns whether the database exists and the user has any privilege on it.
+fn is_listed(connection: &Connection, database: &str) -> Result<bool, Failure> {
+    let answer = query(connection, "SHOW DATABASES")?;
+    Ok(answer.is_ok_and(|answer| names(&answer).iter().any(|name| name == database)))
+}
+
+/// Returns the first column of a response.
+fn names(answer: &Answer) -> Vec<String> {
+    let rows = answer.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
+    rows.filter_map(|row| row.first().map(plain)).collect()
+}
+
 fn list_policies(connection: &Connection, database: &str) -> Result<Result<Vec<String>, String>, Failure> {
     Ok(match query(connection, &format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
-        Ok(answer) => {
-            let rows =
-                answer.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
-            Ok(rows.filter_map(|row| row.first().map(plain)).collect())
-        }
+        Ok(answer) => Ok(names(&answer)),
         Err(error) if error.starts_with("database not found") => Ok(Vec::new()),
         Err(error) => Err(format!("failed to list the retention policies of {database}: {error}")),
     })
