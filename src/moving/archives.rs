@@ -16,6 +16,7 @@ use serde::Deserialize;
 
 use super::inputs::Findings;
 use super::source::ShardFiles;
+use super::work::Work;
 use super::{Result, named};
 use crate::influxdb::catalogue::{Catalogue, PortableCatalogue, legacy_catalogue};
 
@@ -139,25 +140,32 @@ impl Backups {
 }
 
 /// Shards whose archives were unpacked; the files go with this.
-pub struct Unpacked {
+pub struct Unpacked<'a> {
     pub shards: Vec<ShardFiles>,
-    folder: PathBuf,
+    work: &'a Work,
+    /// The subdirectory of the work directory that holds the files.
+    name: String,
 }
 
-impl Drop for Unpacked {
+impl Drop for Unpacked<'_> {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = self.work.remove_subdirectory(&self.name);
     }
 }
 
 /// Unpacks what is in archives; other shards stay as they are. An archive that ends early tells what is missing.
-pub fn unpack(shards: &[ShardFiles], scratch: &Path, findings: &mut Findings) -> Result<Unpacked> {
-    let mut unpacked = Unpacked { shards: shards.to_vec(), folder: scratch.with_extension("unpacked") };
+pub fn unpack<'a>(
+    shards: &[ShardFiles],
+    work: &'a Work,
+    piece: &str,
+    findings: &mut Findings,
+) -> Result<Unpacked<'a>> {
+    let mut unpacked = Unpacked { shards: shards.to_vec(), work, name: format!("{piece}.unpacked") };
     for (at, shard) in unpacked.shards.iter_mut().enumerate() {
         if shard.archives.is_empty() {
             continue;
         }
-        let folder = unpacked.folder.join(at.to_string());
+        let folder = work.path().join(&unpacked.name).join(at.to_string());
         fs::create_dir_all(&folder).map_err(named(&folder))?;
         for archive in std::mem::take(&mut shard.archives) {
             if let Err(error) = unpack_one(&archive, &folder) {

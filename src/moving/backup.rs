@@ -43,7 +43,7 @@ exit code is 1: the same command completes the backup later.
 
 Usage: tidemarkd backup [flags] FOLDER
 
-FOLDER is new, empty, or an earlier backup of the same server.
+FOLDER may hold an earlier backup of the same server, and unrelated files. FOLDER/data may be a symbolic link.
 
     -host <host:port>
             The HTTP address of the server, or of any node of a cluster, which then comes whole; 127.0.0.1:8086.
@@ -69,6 +69,7 @@ const PART_BYTES: u64 = 1 << 20;
 /// A shard whose files go while they are fetched is begun anew so often.
 const TRIES_MAX: usize = 5;
 
+const MARKER: &str = ".tidemark-backup";
 pub const CATALOGUE: &str = "catalogue";
 pub const MANIFEST: &str = "manifest";
 
@@ -84,10 +85,11 @@ const BACKUP_DIRECTORIES: &str = "data(/[0-9]+){0,2}";
 fn backup_layout() -> Layout {
     Layout {
         description: "Tidemark backup",
-        marker: ".tidemark-backup",
+        marker: MARKER,
         files: BACKUP_FILES.to_owned(),
         directories: BACKUP_DIRECTORIES.to_owned(),
-        is_legacy,
+        link: Some("data"),
+        can_adopt,
     }
 }
 
@@ -99,15 +101,53 @@ fn staging_layout() -> Layout {
         marker: ".tidemark-staging",
         files: format!(r"{BACKUP_FILES}|[0-9]+\.tsm(\.tmp)?|{SHARD_FILES}"),
         directories: format!("{BACKUP_DIRECTORIES}|influxdb(/data(/[^/]+){{0,3}})?"),
-        is_legacy: |_, _| false,
+        link: None,
+        can_adopt: |_, _| false,
     }
 }
 
-/// A backup without a marker has valid metadata. If its first run was interrupted, it has only shard files.
-fn is_legacy(path: &Path, listing: &Listing) -> bool {
-    match path.join(CATALOGUE).exists() {
-        true => catalogue_of(path).is_ok(),
-        false => listing.foreign.is_empty(),
+/// A backup of an earlier release has valid metadata or, if its first run was interrupted, only shard files.
+/// Any other directory is accepted if it has no `catalogue` and nothing in `data`.
+fn can_adopt(path: &Path, listing: &Listing) -> bool {
+    if path.join(CATALOGUE).exists() {
+        return catalogue_of(path).is_ok();
+    }
+    let has_data = |names: &[String]| names.iter().any(|name| Path::new(name).starts_with("data"));
+    // Shards behind a link may belong to another backup.
+    let owns_files = listing.files.is_empty() || has_data(&listing.files) && !path.join("data").is_symlink();
+    owns_files && !has_data(&listing.foreign)
+}
+
+/// Returns whether the directory holds a backup of this or an earlier release.
+pub fn is_backup(path: &Path) -> bool {
+    path.join(MARKER).is_file() || path.join(CATALOGUE).is_file() && catalogue_of(path).is_ok()
+}
+
+/// Returns whether a server has run with this data directory.
+pub fn is_data_directory(path: &Path) -> bool {
+    path.join("lock").is_file() && fs::symlink_metadata(path.join("wal")).is_ok()
+}
+
+/// Fails if the shards in `path` belong to a server or another backup. They have the same names as this
+/// backup's, and would be replaced or deleted.
+fn refuse_foreign_shards(path: &Path) -> Result<()> {
+    if is_data_directory(path) {
+        return Err(format!("{} is the data directory of a server: name another directory", path.display()));
+    }
+    let link = path.join("data");
+    if !link.is_symlink() {
+        return Ok(());
+    }
+    let own = fs::canonicalize(path).map_err(named(path))?;
+    let shards = fs::canonicalize(&link).map_err(named(&link))?;
+    let mut roots = shards.ancestors().filter(|root| *root != own && shards.starts_with(root.join("data")));
+    match roots.find(|root| is_data_directory(root) || is_backup(root)) {
+        None => Ok(()),
+        Some(root) => Err(format!(
+            "{} links into {}, which belongs to a server or another backup: change the link",
+            link.display(),
+            root.display()
+        )),
     }
 }
 
@@ -186,10 +226,12 @@ fn run(arguments: &[String]) -> Result<bool> {
         false => (folder.clone(), backup_layout()),
     };
     refuse_others(&copy, &data)?;
+    refuse_foreign_shards(&copy)?;
     let directory = OwnedDirectory::claim(&copy, &layout)?;
     let shards = copy.join("data");
-    if !create_private_directory(&shards).map_err(named(&shards))? {
-        // Earlier releases used the default mode. Some network file systems have no modes.
+    if !create_private_directory(&shards).map_err(named(&shards))? && !shards.is_symlink() {
+        // Earlier releases used the default mode. Some network file systems have no modes. The target of a
+        // link may be shared, and keeps its mode.
         let _ = fs::set_permissions(&shards, Permissions::from_mode(0o700));
     }
     let (clock, away, started) = (moment.clock, moment.silent.into_iter().collect(), Instant::now());

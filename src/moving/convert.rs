@@ -6,7 +6,6 @@
 //! 4. The server takes them, and the piece is noted.
 
 use std::collections::HashMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
@@ -50,7 +49,7 @@ pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Resu
     let (name, fingerprint) = (piece.name(), piece.group.fingerprint());
     let mut findings = Findings::default();
     let scratch = work.path().join(&name);
-    let unpacked = unpack(&piece.group.shards, &scratch, &mut findings)?;
+    let unpacked = unpack(&piece.group.shards, work, &name, &mut findings)?;
     let inputs = Inputs::open(&unpacked.shards, &scratch, &mut findings)?;
     let (mut fields, has_strays) = survey(&inputs, piece.time, piece.group.time());
     let held = target.fields(&piece.target, &fields.definitions())?;
@@ -263,9 +262,14 @@ async fn read_back(
 }
 
 /// A time beyond the group's span that no group of the server has yet.
-pub fn uncovered_time(group: &SourceGroup, scratch: &Path, covered: &[TimeRange]) -> Result<Option<i64>> {
-    let unpacked = unpack(&group.shards, scratch, &mut Findings::default())?;
-    let inputs = Inputs::open(&unpacked.shards, scratch, &mut Findings::default())?;
+pub fn uncovered_time(
+    group: &SourceGroup,
+    work: &Work,
+    piece: &str,
+    covered: &[TimeRange],
+) -> Result<Option<i64>> {
+    let unpacked = unpack(&group.shards, work, piece, &mut Findings::default())?;
+    let inputs = Inputs::open(&unpacked.shards, &work.path().join(piece), &mut Findings::default())?;
     Ok(stray_time(&inputs, group.time(), covered))
 }
 

@@ -2,10 +2,10 @@
 //!
 //! Invariants:
 //! - A directory is used only if it has the tool's marker file. It gets the marker only if it is new, empty,
-//!   or recognizably written by a release that had no markers.
+//!   or accepted by [`Layout::can_adopt`].
 //! - Only entries that the [`Layout`] names are deleted, one at a time. A directory is deleted only when it
 //!   is empty, so files that a user adds later survive.
-//! - Symbolic links inside the directory are never followed.
+//! - Symbolic links inside the directory are not followed, except for [`Layout::link`].
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -33,8 +33,11 @@ pub struct Layout {
     /// Regular expressions for the relative paths of the tool's files and subdirectories.
     pub files: String,
     pub directories: String,
-    /// Returns whether a non-empty directory without a marker was written by an earlier release.
-    pub is_legacy: fn(&Path, &Listing) -> bool,
+    /// A subdirectory that may be a symbolic link. The link itself is never deleted.
+    pub link: Option<&'static str>,
+    /// Returns whether a non-empty directory without a marker may be used: its entries with the tool's names
+    /// must have been written by an earlier release.
+    pub can_adopt: fn(&Path, &Listing) -> bool,
 }
 
 /// The contents of a directory, as paths relative to it.
@@ -51,6 +54,7 @@ pub struct Listing {
 pub struct OwnedDirectory {
     path: PathBuf,
     marker: &'static str,
+    link: Option<&'static str>,
     files: Regex,
     directories: Regex,
 }
@@ -63,6 +67,7 @@ impl OwnedDirectory {
         let directory = Self {
             path: path.to_owned(),
             marker: layout.marker,
+            link: layout.link,
             files: anchored(&layout.files),
             directories: anchored(&layout.directories),
         };
@@ -73,7 +78,7 @@ impl OwnedDirectory {
             return Ok(directory);
         }
         let first = listing.foreign.iter().chain(&listing.files).chain(&listing.directories).next();
-        if let Some(entry) = first.filter(|_| !(layout.is_legacy)(path, &listing)) {
+        if let Some(entry) = first.filter(|_| !(layout.can_adopt)(path, &listing)) {
             return Err(format!(
                 "{} is not a {} and is not empty (it contains {entry}): name a new or empty directory",
                 path.display(),
@@ -105,7 +110,9 @@ impl OwnedDirectory {
             let kind = entry.file_type().map_err(named(&path))?;
             let name = Path::new(below).join(entry.file_name()).to_string_lossy().into_owned();
             let (is_file, is_directory) = (self.files.is_match(&name), self.directories.is_match(&name));
-            if kind.is_symlink() && (is_file || is_directory) {
+            if kind.is_symlink() && self.link == Some(name.as_str()) {
+                self.walk(&name, listing)?;
+            } else if kind.is_symlink() && (is_file || is_directory) {
                 return Err(format!(
                     "{} is a symbolic link, which is not followed: remove it, or name another directory",
                     entry.path().display()
@@ -115,7 +122,7 @@ impl OwnedDirectory {
                 listing.directories.push(name);
             } else if !kind.is_dir() && is_file {
                 listing.files.push(name);
-            } else if name != self.marker && name != LOST_AND_FOUND {
+            } else if name != self.marker && entry.file_name() != LOST_AND_FOUND {
                 listing.foreign.push(name);
             }
         }
@@ -131,6 +138,16 @@ impl OwnedDirectory {
         }
         let mut directories = listing.directories.iter().filter(|name| is_obsolete(name));
         directories.try_for_each(|name| remove_if_empty(&self.path.join(name)))
+    }
+
+    /// Deletes the tool's entries in the subdirectory `name`, and then the subdirectory if it is empty.
+    pub fn remove_subdirectory(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        if !fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
+            return Ok(());
+        }
+        self.delete(name, |_| true)?;
+        remove_if_empty(&path)
     }
 
     /// Deletes all of the tool's entries, and the directory itself if the tool created it. A directory that

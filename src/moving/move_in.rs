@@ -249,12 +249,11 @@ impl Move<'_> {
                 continue;
             }
             seen.push(group.id);
-            let scratch = self.work.path().join(piece.name());
             loop {
                 let policy = data.retention_policy(&group.database, &group.policy);
                 let policy = policy.ok_or_else(|| format!("{}.{} is gone", group.database, group.policy))?;
                 let covered: Vec<TimeRange> = policy.live_groups().map(|group| group.range()).collect();
-                let Some(timestamp) = uncovered_time(group, &scratch, &covered)? else {
+                let Some(timestamp) = uncovered_time(group, self.work, &piece.name(), &covered)? else {
                     let before = TimeRange::new(i64::MIN, group.start);
                     let after = TimeRange::new(group.end, i64::MAX);
                     pieces.extend(pieces_within(group, policy, before));

@@ -100,12 +100,10 @@ fn of_backup(backup: &Path, folder: &Path) -> Result<bool> {
     let data = catalogue_of(backup)?;
     let is_whole = has_all(backup, &data);
     // The backup stays as it is: what is made on the way stands beside the result.
-    let scratch = folder.join("on-the-way");
     create_output(folder)?;
-    create_private_directory(&scratch).map_err(named(&scratch))?;
-    write(&data, backup, &scratch, folder)?;
-    fs::remove_dir_all(&scratch).map_err(named(&scratch))?;
-    Ok(is_whole)
+    let work = Work::open(&folder.join("on-the-way"))?;
+    write(&data, backup, work.path(), folder)?;
+    work.remove().map(|()| is_whole)
 }
 
 fn refuse_full(folder: &Path) -> Result<()> {

@@ -88,7 +88,8 @@ fn layout() -> Layout {
         marker: MARKER,
         files: files.join("|"),
         directories: format!(r"server|{piece}\.unpacked(/{ID})?"),
-        is_legacy,
+        link: None,
+        can_adopt: is_legacy,
     }
 }
 
@@ -132,7 +133,22 @@ impl Work {
             let is_progress = name.ends_with(".record") || name.ends_with(".txt");
             is_of_piece && !(is_same && is_progress)
         })?;
+        // See `has_legacy_migration`.
+        self.update_paused_policies(|_| {})?;
         self.save(TARGET, &cluster)
+    }
+
+    /// Returns whether release 7031218 began a migration into the running cluster here. That release recorded
+    /// its target but no paused policies, while later ones write that list first. Only a migration into a
+    /// stopped server has a server log.
+    pub fn has_legacy_migration(&self, cluster: u64) -> bool {
+        let lacks = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
+        target_cluster(self.path()) == Some(cluster) && lacks(PAUSED) && lacks("server.log")
+    }
+
+    /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.
+    pub fn remove_subdirectory(&self, name: &str) -> Result<()> {
+        self.directory.remove_subdirectory(name)
     }
 
     pub fn record(&self, name: &str) -> Option<Record> {
