@@ -4,6 +4,7 @@
 use std::net::{ToSocketAddrs, UdpSocket};
 
 use super::Result;
+use super::source::Source;
 use super::target::Target;
 use super::work::{PausedPolicy, Work};
 use crate::influxdb::catalogue::{Catalogue, Database, Policy, User};
@@ -67,6 +68,37 @@ fn record_paused(target: &Target, work: &Work, database: &str, policy: &str) -> 
     let data = target.catalogue()?;
     let created = data.retention_policy(database, policy);
     let paused = created.map(|created| PausedPolicy { cluster: data.cluster_id, policy: created.id.0 });
+    work.update_paused_policies(|all| all.extend(paused))
+}
+
+/// Records the policies that release 7031218 paused, if it began this migration. It kept no list of them, so
+/// a policy counts if it is as `move-in` creates it, and the source's duration would expire no shard group that
+/// only the target has.
+pub fn adopt_legacy_policies(source: &Source, target: &Target, work: &Work, now: i64) -> Result<()> {
+    let data = target.catalogue()?;
+    if !work.has_legacy_migration(data.cluster_id) {
+        return Ok(());
+    }
+    let mut paused = Vec::new();
+    for database in &source.catalogue.databases {
+        for policy in database.policies.iter().filter(|policy| policy.duration != 0) {
+            let Some(current) = data.retention_policy(&database.name, &policy.name) else { continue };
+            let moved = source
+                .groups
+                .iter()
+                .filter(|group| group.database == database.name && group.policy == policy.name);
+            let has_own_history = current.live_groups().any(|own| {
+                let would_expire = own.end < now.saturating_sub(policy.duration);
+                would_expire && !moved.clone().any(|group| group.time().overlaps(&own.range()))
+            });
+            if current.duration == 0
+                && current.shard_group_duration == policy.group_duration
+                && !has_own_history
+            {
+                paused.push(PausedPolicy { cluster: data.cluster_id, policy: current.id.0 });
+            }
+        }
+    }
     work.update_paused_policies(|all| all.extend(paused))
 }
 

@@ -146,6 +146,7 @@ fn run(options: &Options) -> Result<bool> {
     };
     let target = Target { connection };
     let is_beside_writes = server.is_none();
+    catalogue::adopt_legacy_policies(&source, &target, &work, now_ns())?;
     let mut is_whole = true;
     if options.is_catalogue {
         is_whole = tell(catalogue::begin(&source.catalogue, &target, &work, is_beside_writes)?);

@@ -334,3 +334,31 @@ fn an_existing_infinite_policy_is_not_shortened() {
     node.start_again();
     check();
 }
+
+#[test]
+fn finish_completes_a_migration_that_the_previous_release_began() {
+    let check = |is_legacy: bool, has_own_history: bool, duration: &str| {
+        let node = Node::start("[engine]\ncores = 1");
+        let [from, work] = ["source", "tidemark-move-in"].map(|name| node.data().join(name));
+        source(&from);
+        let (from, client) = (from.to_str().expect("text"), node.client());
+        if !is_legacy {
+            client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
+        }
+        // Some values have the wrong type, so the work directory stays.
+        assert_eq!(tidemarkd(&node, &["move-in", "-host", &client.address, from]).status.code(), Some(1));
+        if is_legacy {
+            for name in [".tidemark-work", "paused"] {
+                fs::remove_file(work.join(name)).expect("removed");
+            }
+        }
+        let line = if has_own_history { "own v=1 1" } else { "forwarded v=1" };
+        assert_eq!(client.write("db=plant&rp=year%20long", line).status, 204);
+        printed(&tidemarkd(&node, &["move-in", "-host", &client.address, "-finish", from]));
+        let policies = client.query("plant", "SHOW RETENTION POLICIES");
+        assert!(policies.contains(&format!(r#"["year long","{duration}","#)), "{policies}");
+    };
+    check(true, false, "8760h0m0s");
+    check(true, true, "0s");
+    check(false, false, "0s");
+}
