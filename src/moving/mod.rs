@@ -40,6 +40,7 @@ mod target;
 mod work;
 
 pub use backup::backup;
+pub(crate) use backup::{is_backup, is_data_directory};
 pub use inspect::inspect;
 pub use move_in::move_in;
 pub use move_out::move_out;

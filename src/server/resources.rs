@@ -10,6 +10,7 @@ use tidemark_engine::disk::uring::{create_root, sync_folder};
 
 use super::wal_link::{claim_wal, link_wal, wal_ids};
 use crate::config::Config;
+use crate::moving::{is_backup, is_data_directory};
 use crate::runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
 
 /// Memory a core needs to do its work at all: pools of a few megabytes each, and one large request body.
@@ -85,7 +86,7 @@ impl Folders {
         let told = |what: &str, path: &Path, error: io::Error| format!("{what} {}: {error}", path.display());
         let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
         refuse_influxdb(&data, &meta)?;
-        refuse_backup(&data, &meta)?;
+        refuse_backups(config)?;
         for folder in [&data, &meta] {
             create_root(folder).map_err(|error| told("cannot create", folder, error))?;
         }
@@ -155,15 +156,45 @@ fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
     ))
 }
 
-/// A backup has the layout of a data directory. A server would treat its shards as leftovers.
-fn refuse_backup(data: &Path, meta: &Path) -> Result<(), String> {
-    if has_catalogue(meta) || !data.join("catalogue").is_file() {
-        return Ok(());
+/// Fails if a configured directory is a backup or lies among its shards, which a server would treat as leftovers.
+/// A directory that a server already uses is exempt: there, a backup was written into the server's directory.
+fn refuse_backups(config: &Config) -> Result<(), String> {
+    let (data, meta) = (&config.data.dir, &config.meta.dir);
+    let (wal, hints) = (&config.data.wal_dir, &config.hinted_handoff.dir);
+    let is_data_in_use = has_catalogue(meta) && is_data_directory(data);
+    let is_wal_in_use = resolve(&data.join("wal")) == resolve(wal);
+    for (key, directory, is_in_use) in [
+        ("data.dir", data, is_data_in_use),
+        // It may be a link.
+        ("data.dir", &data.join("data"), is_data_in_use),
+        ("meta.dir", meta, has_catalogue(meta)),
+        ("data.wal-dir", wal, is_data_in_use && is_wal_in_use),
+        ("hinted-handoff.dir", hints, hints.join("hints").is_dir()),
+    ] {
+        if let Some(backup) = enclosing_backup(directory).filter(|_| !is_in_use) {
+            return Err(format!(
+                "{0} is a backup, which a server would modify: set {key} to another directory. To use the \
+                 backup, run `tidemarkd restore {0}`",
+                backup.display()
+            ));
+        }
     }
-    Err(format!(
-        "{0} is a backup, not a data directory: set data.dir to a new directory and run `tidemarkd restore {0}`",
-        data.display()
-    ))
+    Ok(())
+}
+
+/// Returns the backup that `directory` is, or in whose `data` it lies. An empty path is an unset key.
+fn enclosing_backup(directory: &Path) -> Option<PathBuf> {
+    [std::path::absolute(directory).ok()?, resolve(directory)?].iter().find_map(|path| {
+        let mut roots = path.ancestors().filter(|root| root == path || path.starts_with(root.join("data")));
+        roots.find(|root| is_backup(root)).map(Path::to_owned)
+    })
+}
+
+/// Returns an absolute path without symbolic links. Its last components need not exist.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    path.ancestors()
+        .find_map(|known| Some(fs::canonicalize(known).ok()?.join(path.strip_prefix(known).ok()?)))
 }
 
 /// A shard of InfluxDB, `database/policy/number` with TSM files.
