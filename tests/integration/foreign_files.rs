@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 use std::sync::Arc;
 
 use tidemark::meta::codec::{decode_data, encode_data};
@@ -108,6 +108,22 @@ fn move_in_resumes_an_unmarked_work_directory_and_keeps_other_files() {
     kept.iter().for_each(|path| assert_kept(path));
 }
 
+#[test]
+fn move_in_keeps_other_files_among_unpacked_archives() {
+    let node = Node::start(ONE_CORE);
+    let [source, work] = ["source", "work"].map(|name| node.data().join(name));
+    weeks(&source, 1);
+    // A value of the wrong type makes the import fail, which leaves the work directory behind.
+    node.client().query("", "CREATE DATABASE d");
+    assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
+    failure(&move_in(&node, &work, &source));
+    let record = tree(&work).into_keys().find(|path| text(path).ends_with(".record")).expect("a record");
+    fs::remove_file(&record).expect("removed");
+    let kept = put(record.with_extension("unpacked").join("0/notes.txt"));
+    failure(&move_in(&node, &work, &source));
+    assert_kept(&kept);
+}
+
 fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
     tidemarkd(node, &[&["backup", "-host", &node.client().address], flags, &[text(directory)]].concat())
 }
@@ -151,6 +167,44 @@ fn backup_does_not_follow_symbolic_links() {
     symlink(node.data().join("outside"), directory.join("data/999")).expect("linked");
     assert!(failure(&backup(&node, &[], &directory)).contains("symbolic link"));
     assert_kept(&outside);
+}
+
+#[test]
+fn backup_follows_a_linked_data_directory() {
+    let node = node_with_point();
+    let [directory, disk] = ["backup", "disk"].map(|name| node.data().join(name));
+    let kept = put(disk.join("lost+found/1"));
+    fs::create_dir(&directory).expect("created");
+    symlink(&disk, directory.join("data")).expect("linked");
+    printed(&backup(&node, &[], &directory));
+    assert_eq!(tree(&disk).len(), 3, "a manifest and a TSM file are added");
+    fs::remove_file(directory.join(".tidemark-backup")).expect("removed");
+    assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
+    printed(&tidemarkd(&node, &["inspect", "verify", text(&directory)]));
+
+    // Neither a second backup nor a changed link may take over shards of something else.
+    let second = node.data().join("second");
+    fs::create_dir(&second).expect("created");
+    symlink(&disk, second.join("data")).expect("linked");
+    assert!(failure(&backup(&node, &[], &second)).contains("new or empty directory"));
+    fs::remove_file(second.join("data")).expect("removed");
+    printed(&backup(&node, &[], &second));
+    for other in [second.join("data"), node.data().join("data/data")] {
+        fs::remove_file(directory.join("data")).expect("removed");
+        symlink(other, directory.join("data")).expect("linked");
+        assert!(failure(&backup(&node, &[], &directory)).contains("a server or another backup"));
+    }
+    assert_kept(&kept);
+}
+
+#[test]
+fn backup_accepts_a_directory_with_unrelated_files() {
+    let node = node_with_point();
+    let directory = node.data().join("backup");
+    let kept = ["backup.log", "lock", "photos/a.jpg"].map(|name| put(directory.join(name)));
+    printed(&backup(&node, &[], &directory));
+    printed(&backup(&node, &[], &directory));
+    kept.iter().for_each(|path| assert_kept(path));
 }
 
 #[test]
@@ -214,6 +268,41 @@ fn a_server_does_not_start_on_a_backup() {
 }
 
 #[test]
+fn a_server_with_metadata_does_not_start_on_a_backup() {
+    let mut node = node_with_point();
+    let [directory, link] = ["backup", "link"].map(|name| node.data().join(name));
+    printed(&backup(&node, &[], &directory));
+    node.stop();
+    symlink(&directory, &link).expect("linked");
+    let check = |key: &'static str, path: PathBuf| {
+        let (before, root) = (tree(&directory), node.data().to_owned());
+        let log = Node::refusal_prepared(ONE_CORE, move |command| {
+            command.env("TIDEMARK_META_DIR", root.join("meta")).env("TIDEMARK_DATA_DIR", root.join("data"));
+            command.env("TIDEMARK_DATA_WAL_DIR", root.join("wal")).env(key, &path);
+        });
+        assert!(log.contains("tidemarkd restore"), "{key}: {log}");
+        assert_eq!(tree(&directory), before, "{key}");
+    };
+    check("TIDEMARK_DATA_DIR", directory.clone());
+    check("TIDEMARK_META_DIR", link);
+    check("TIDEMARK_DATA_WAL_DIR", directory.join("data"));
+    fs::remove_file(directory.join(".tidemark-backup")).expect("removed");
+    check("TIDEMARK_DATA_DIR", directory.clone());
+}
+
+#[test]
+fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
+    let mut node = node_with_point();
+    let directory = node.data().join("data/backup");
+    printed(&backup(&node, &[], &directory));
+    // Release 7031218 accepted the data directory itself as the destination.
+    fs::copy(directory.join("catalogue"), node.data().join("data/catalogue")).expect("copied");
+    assert!(failure(&backup(&node, &[], &node.data().join("data"))).contains("data directory of a server"));
+    node.stop();
+    node.start_again();
+}
+
+#[test]
 fn removing_a_hint_journal_keeps_other_files() {
     let mut node = Node::start(ONE_CORE);
     node.stop();
@@ -232,7 +321,7 @@ fn output_files_replace_only_earlier_output() {
     let lines = node.data().join("lines");
     fs::write(&lines, "m v=2 2\nm v= 3\n").expect("written");
     // Each returns what the command printed as errors.
-    let commands: [&dyn Fn(&str) -> String; 5] = [
+    let commands: [&dyn Fn(&str) -> String; 4] = [
         &|path| shell(&node, &["-export", "-path", path]).err,
         &|path| shell(&node, &["-export", "-compressed", "-path", path]).err,
         &|path| {
@@ -240,7 +329,6 @@ fn output_files_replace_only_earlier_output() {
             String::from_utf8_lossy(&output.stderr).into_owned()
         },
         &|path| import(&node, &lines, &["-database", "d", "-rejects", path]).err,
-        &|path| shell(&node, &["-execute", &format!("\\o {path}\nSHOW DATABASES")]).err,
     ];
     for (at, command) in commands.into_iter().enumerate() {
         let path = put(node.data().join(at.to_string()));
@@ -292,4 +380,84 @@ fn an_export_does_not_replace_a_hand_written_import_file() {
         assert!(shell(&node, &["-export", "-path", text(&path)]).err.contains("is not earlier output"));
         assert_eq!(fs::read_to_string(&path).expect("readable"), content);
     }
+}
+
+#[test]
+fn a_redirection_replaces_any_file_that_may_hold_results() {
+    let node = node_with_point();
+    let path = node.data().join("out.csv");
+    let check = |content: &[u8], is_replaced: bool| {
+        fs::write(&path, content).expect("written");
+        let run =
+            shell(&node, &["-format", "csv", "-execute", &format!("\\o {}\nSHOW DATABASES", text(&path))]);
+        assert_eq!(run.err.is_empty(), is_replaced, "{content:?}: {}", run.err);
+        assert_eq!(fs::read(&path).expect("readable") != content, is_replaced, "{content:?}");
+    };
+    check(b"name,time,v\nm,1,1\n", true);
+    check(format!("s\n{}", "€".repeat(2000)).as_bytes(), true);
+    check(b"s\na\0b\n", true);
+    check(b"# DDL\nCREATE DATABASE d\n", false);
+    check(b"#!/bin/sh\n", false);
+    check(b"\x1f\x8b\x08", false);
+    check(b"SQLite format 3\0", false);
+}
+
+/// Returns the command lines of both kinds of export, each up to the value of `-path`.
+fn export_commands(node: &Node) -> [String; 2] {
+    let directory = node.data().join("backup");
+    printed(&backup(node, &[], &directory));
+    let address = node.client().address.replace(':', " -port ");
+    [
+        format!("'{}' -host {address} -export -path", env!("CARGO_BIN_EXE_tidemark")),
+        format!("'{}' inspect export '{}' -path", env!("CARGO_BIN_EXE_tidemarkd"), text(&directory)),
+    ]
+}
+
+fn run_script(directory: &Path, script: &str) -> Output {
+    fs::create_dir_all(directory).expect("created");
+    Command::new("sh").args(["-ec", script]).current_dir(directory).output().expect("it runs")
+}
+
+#[test]
+fn an_export_that_fails_midway_keeps_the_previous_one() {
+    let node = node_with_point();
+    let directory = node.data().join("exports");
+    for export in export_commands(&node) {
+        printed(&run_script(&directory, &format!("{export} export")));
+        let before = tree(&directory);
+        for name in ["export", "new"] {
+            let output = run_script(&directory, &format!("trap '' XFSZ; ulimit -f 0; {export} {name}"));
+            assert!(failure(&output).contains("File too large"), "{export}");
+            assert_eq!(tree(&directory), before, "{export}");
+        }
+    }
+}
+
+#[test]
+fn an_export_writes_through_links_pipes_and_descriptors() {
+    let node = node_with_point();
+    for (at, export) in export_commands(&node).iter().enumerate() {
+        for script in [
+            "mkdir a; ln -s ../file a/link; EXPORT a/link; EXPORT a/link; test -L a/link; cat file",
+            "mkfifo pipe; timeout 60 cat pipe & EXPORT pipe; wait; test -p pipe",
+            "EXPORT /dev/stdout",
+            "touch out; exec 3<out; EXPORT /dev/stdout >out; cat <&3",
+        ] {
+            let output = run_script(&node.data().join(at.to_string()), &script.replace("EXPORT", export));
+            assert!(printed(&output).ends_with("m v=1 1\n"), "{export}: {script}");
+        }
+    }
+}
+
+#[test]
+fn an_export_of_damaged_data_keeps_the_previous_one() {
+    let node = node_with_point();
+    let (directory, [_, export]) = (node.data().join("exports"), export_commands(&node));
+    printed(&run_script(&directory, &format!("{export} export")));
+    let previous = fs::read(directory.join("export")).expect("written");
+    let mut files = tree(&node.data().join("backup")).into_keys();
+    fs::write(files.find(|path| text(path).ends_with(".tsm")).expect("a TSM file"), "x").expect("written");
+    assert!(failure(&run_script(&directory, &format!("{export} export"))).contains(".partial"));
+    assert_eq!(fs::read(directory.join("export")).expect("readable"), previous);
+    assert_eq!(tree(&directory).len(), 2);
 }
