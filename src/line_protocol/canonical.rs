@@ -1,60 +1,60 @@
-//! A key without escapes → its canonical form: tags in the order of their names, none twice.
+//! Converts an unescaped series key to canonical form, with tags sorted by name and no duplicates.
 //!
-//! A sender's keys have the same tag names in the same order, line after line: what was found out about them holds for
-//! every key in which the same names stand in the same places.
+//! A client usually sends the same tag names in the same order on every line. The sort order computed for one
+//! key is therefore cached and reused for all keys with the same tag layout.
 
 use super::Options;
 use super::expected::ExpectedText;
 use super::fast::KEY_BYTES_PLAIN;
 use super::structure::{Ends, Marks};
 
-/// Pieces up to this length are copied as vectors.
+/// Segments up to this length are copied with one fixed-size vector copy.
 const PIECE: usize = 64;
 
-/// A new key that starts with this byte is left to the plain parser, which skips byte-order marks. No known
-/// key starts with a mark, so lines of known series need no check.
+/// A new key that starts with this byte goes to the slow path, which skips byte-order marks. No cached key
+/// starts with a byte-order mark, so lines of cached series need no check.
 const MARK_START: u8 = super::BYTE_ORDER_MARK[0];
 
-/// How a key was sent.
+/// Whether a key was already canonical as sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Spelled {
     Canonical,
-    /// Its tags are in another order: its canonical form is [`Canonical::key`].
+    /// The tags were out of order. [`Canonicalizer::key`] returns the canonical form.
     Otherwise,
 }
 
-/// What the last good key was like, and a buffer.
+/// Canonicalizes keys, caching the tag layout of the last valid key.
 #[derive(Debug, Default)]
 pub(super) struct Canonical {
-    /// Its tag names as sent, each with the comma before it and the equals sign after it.
+    /// The tag names in the order sent, each in the form `,name=`.
     names: Vec<ExpectedText>,
-    /// Of the key being read: where the comma before each tag stands, then the blank after the key.
+    /// For the current key, the position of the comma before each tag, then of the space after the key.
     starts: Vec<u32>,
-    /// What its canonical form is put together from; empty when that is the key as sent.
+    /// The segments to concatenate into the canonical key. Empty if the tags are already sorted.
     pieces: Vec<Piece>,
     /// The canonical key is the first `length` bytes.
     buffer: Vec<u8>,
     length: usize,
 }
 
-/// Tags that follow each other in both forms of a key; the first piece begins with the measurement. Told by positions in
-/// [`Canonical::starts`].
+/// A run of tags that are adjacent in both the raw and the canonical key. The first segment starts with the
+/// measurement. Both fields are indexes into [`Canonicalizer::starts`].
 #[derive(Debug, Clone, Copy)]
 struct Piece {
-    /// Where it ends.
+    /// The end of this segment.
     to: usize,
-    /// Where the next one begins.
+    /// The start of the next segment.
     next: usize,
 }
 
 impl Canonical {
-    /// The canonical form of the last key that was [`Spelled::Otherwise`].
+    /// Returns the canonical form of the last [`KeyForm::Reordered`] key.
     #[inline]
     pub fn key(&self) -> &[u8] {
         &self.buffer[..self.length]
     }
 
-    /// Reads the key at `at`. `None` when anything about it is unusual.
+    /// Canonicalizes the key at `at`. Returns `None` if the key needs the slow path.
     #[inline(always)]
     pub fn read(&mut self, body: &[u8], at: usize, marks: Marks<'_>, options: &Options) -> Option<Spelled> {
         let Marks { places: marks, are_apart } = marks;
@@ -76,8 +76,8 @@ impl Canonical {
         Some(self.spell(body, at))
     }
 
-    /// Reads the key at `at`, whose measurement ends at `name_end` and is not escaped, when it has the tags of the last key:
-    /// where it ends. Nothing is searched for but the end of each value.
+    /// Canonicalizes the key at `at` if it has the cached tag layout, and returns its end and form. The
+    /// measurement must be unescaped and end at `name_end`. Only the tag values are scanned.
     #[inline(always)]
     pub fn read_alike(&mut self, body: &[u8], at: usize, name_end: usize) -> Option<(usize, Spelled)> {
         let mut end = name_end;
@@ -97,7 +97,7 @@ impl Canonical {
         (body.get(end) == Some(&b' ') && end - at <= KEY_BYTES_PLAIN).then(|| (end, self.spell(body, at)))
     }
 
-    /// Makes the canonical form of a key whose `starts` are known, where it is another.
+    /// Reorders the tags if necessary. `starts` must already describe the key.
     #[inline(always)]
     fn spell(&mut self, body: &[u8], at: usize) -> Spelled {
         if self.pieces.is_empty() {
@@ -107,8 +107,8 @@ impl Canonical {
         Spelled::Otherwise
     }
 
-    /// Whether the names of the tags are those of the last key. Only every second mark is looked at: where a name and its equals
-    /// sign follow a comma, that sign is the mark after it.
+    /// Returns true if the tag names match the cached layout. Only every second delimiter needs checking,
+    /// because a match on `,name=` also covers the equals sign.
     #[inline]
     fn is_like_the_last(&self, body: &[u8], marks: &[u32]) -> bool {
         if marks.len() != 2 * self.names.len() + 1 {
@@ -122,7 +122,8 @@ impl Canonical {
         true
     }
 
-    /// Learns the tags of a key of another kind than the last.
+    /// Replaces the cached layout with that of this key. Returns `None` if its tags are malformed, duplicated
+    /// or named `time`.
     #[cold]
     fn learn(&mut self, body: &[u8], marks: &[u32]) -> Option<()> {
         self.names.clear();
@@ -159,7 +160,7 @@ impl Canonical {
         Some(())
     }
 
-    /// Makes the canonical form.
+    /// Copies the segments into `buffer` in canonical order.
     #[inline]
     fn put_together(&mut self, body: &[u8], at: usize) {
         let starts = self.starts.as_slice();
@@ -179,7 +180,8 @@ impl Canonical {
     }
 }
 
-/// Copies the first bytes of `from`. What is copied beyond is written over by the next piece, or lies beyond the key.
+/// Copies at least `length` bytes of `from`. Any excess is overwritten by the next segment or lies past the
+/// end of the key.
 #[inline(always)]
 fn put(out: &mut [u8], from: &[u8], length: usize) {
     match (out.first_chunk_mut::<PIECE>(), from.first_chunk::<PIECE>()) {
@@ -188,7 +190,8 @@ fn put(out: &mut [u8], from: &[u8], length: usize) {
     }
 }
 
-/// Apart, or the compiler makes one call of both ways to copy.
+/// Copies a segment of any length. Not inlined, because the compiler would merge both branches of
+/// [`copy_segment`] into one `memcpy` call.
 #[cold]
 #[inline(never)]
 fn put_long(out: &mut [u8], piece: &[u8]) {
@@ -209,7 +212,10 @@ mod tests {
     proptest! {
         #[test]
         fn a_key_with_the_tags_of_the_last_one_is_read_as_if_its_marks_were_searched_for(
-            keys in prop::collection::vec(("m{1,18}", "(,(a|b|host)=[a-c\"=\\\\ ]{0,2}[a-c]{0,40}){0,3}"), 1..8),
+            keys in prop::collection::vec(
+                ("m{1,18}", "(,(a|b|host)=[a-c\"=\\\\ ]{0,2}[a-c]{0,40}){0,3}"),
+                1..8,
+            ),
             cut: prop::sample::Index,
         ) {
             let (mut alike, mut searched, mut structure) =
@@ -223,11 +229,11 @@ mod tests {
                 });
                 let read = alike.read_alike(&body, 0, name.len());
                 if let Some((end, spelled)) = read {
-                    let (wanted_end, wanted_spelled, key) = wanted.expect("it is a key");
+                    let (wanted_end, wanted_spelled, key) = wanted.expect("the full scan succeeds");
                     prop_assert_eq!((end, spelled), (wanted_end, wanted_spelled));
                     prop_assert!(spelled == Spelled::Canonical || alike.key() == key);
                 }
-                // Wherever the body ends it is that key or none.
+                // A truncated body yields either the same key or none.
                 let cut = alike.read_alike(&body[..cut.index(body.len())], 0, name.len());
                 prop_assert!(cut.is_none() || cut == read);
                 if let Some(marks) = structure.find(&body, 0) {

@@ -1,17 +1,17 @@
-//! What a text's first bytes say of its encoding.
+//! Detects a text's encoding from its first bytes.
 
-/// What editors of Windows put before the first character of a UTF-8 text. It is no part of it.
+/// The UTF-8 byte-order mark, which Windows editors put at the start of a file.
 pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// The order of the two bytes of a UTF-16 character.
+/// The byte order of UTF-16 text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Utf16 {
     Little,
     Big,
 }
 
-/// Whether a text is UTF-16, by its first line or more: it begins with a mark, or every other byte of the first four is zero,
-/// as with letters.
+/// Detects UTF-16 by a byte-order mark, or by alternating zeros in the first four bytes. `text` must contain
+/// at least the first line.
 #[inline]
 pub fn utf16(text: &[u8]) -> Option<Utf16> {
     match text {

@@ -1,19 +1,19 @@
-//! Texts that come again: the names of fields and tags, and the time of the lines before. Each is recognised by comparing all of it
-//! at once.
+//! Matchers for text that repeats from line to line: field names, tag names and timestamps. They compare
+//! whole words instead of single bytes.
 
-/// Bytes compared at once. Longer texts are compared once more.
+/// The number of bytes compared at once. Longer text needs a second comparison.
 pub(super) const EXPECTED_BYTES: usize = 32;
 const WORDS: usize = EXPECTED_BYTES / 8;
 
-/// A text that may stand somewhere in a body.
+/// A byte string, preprocessed for fast matching at a given position in a body.
 #[derive(Debug, Clone)]
 pub(super) struct ExpectedText {
-    /// The first bytes, and which of them count.
+    /// The first [`EXPECTED_BYTES`] bytes. `mask` selects those that belong to the text.
     bytes: [u64; WORDS],
     mask: [u64; WORDS],
-    /// In bytes.
+    /// The length in bytes.
     pub length: u32,
-    /// All of it, when that is not enough.
+    /// The full text, if it is longer than [`EXPECTED_BYTES`].
     long: Option<Box<[u8]>>,
 }
 
@@ -31,14 +31,16 @@ impl ExpectedText {
         }
     }
 
-    /// Whether it stands at `at`. False where the body ends soon after.
+    /// Returns true if the text occurs at `at`. Always returns false if fewer than [`EXPECTED_BYTES`] bytes
+    /// remain.
     #[inline(always)]
     pub fn is_at(&self, body: &[u8], at: usize) -> bool {
         let Some(here) = body.get(at..).and_then(|rest| rest.first_chunk()) else { return false };
         self.begins(here) && self.long.as_ref().is_none_or(|long| body[at..].starts_with(long))
     }
 
-    /// Whether `text` begins with it, or with its first bytes if it has more than these.
+    /// Returns true if `text` starts with the expected text. Only the first [`EXPECTED_BYTES`] bytes are
+    /// compared.
     #[inline(always)]
     pub fn begins(&self, text: &[u8; EXPECTED_BYTES]) -> bool {
         let here = words(text);
@@ -53,41 +55,42 @@ fn words(bytes: &[u8; EXPECTED_BYTES]) -> [u64; WORDS] {
     std::array::from_fn(|nth| u64::from_le_bytes(words[nth]))
 }
 
-/// A timestamp as it was sent last: senders write many lines of one moment.
+/// The previous line's timestamp, cached because clients send many lines with the same one.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LastTime {
     parts: [u64; 3],
-    /// Bytes of the text, the blank before it and its newline included.
+    /// The length of the text in bytes, including the leading space and the newline.
     pub length: usize,
     pub timestamp: i64,
 }
 
-/// Bytes of a part.
+/// The size of each of the three compared parts.
 const PART: usize = 8;
 
 impl LastTime {
-    /// `text` begins with the blank before the time and ends with its newline. `None` when it is too short, or too long, to be compared.
+    /// Caches `text`, which includes the leading space and the newline. Returns `None` unless it is 8 to 24
+    /// bytes long.
     #[inline]
     pub fn new(text: &[u8], timestamp: i64) -> Option<Self> {
         let length = text.len();
         (PART..=3 * PART).contains(&length).then(|| Self { parts: parts(text), length, timestamp })
     }
 
-    /// Whether it stands at `at`.
+    /// Returns true if the cached text occurs at `at`.
     #[inline(always)]
     pub fn is_at(&self, body: &[u8], at: usize) -> bool {
         let Some(text) = body.get(at..at + self.length) else { return false };
         let (here, last) = (parts(text), &self.parts);
-        // As numbers: compared as arrays they go through memory.
+        // Compare as integers, because an array comparison would go through memory.
         (here[0] ^ last[0]) | (here[1] ^ last[1]) | (here[2] ^ last[2]) == 0
     }
 }
 
-/// The first, the middle and the last bytes of a text of one to three times as many: together all of it.
+/// Returns the first, middle and last 8 bytes of an 8- to 24-byte text. Together they cover all of it.
 #[inline(always)]
 fn parts(text: &[u8]) -> [u64; 3] {
     let part = |at: usize| {
-        u64::from_le_bytes(text[at..at + PART].try_into().expect("BUG: a part of another length"))
+        u64::from_le_bytes(text[at..at + PART].try_into().expect("BUG: slice is not 8 bytes long"))
     };
     let last = text.len() - PART;
     [part(0), part(last / 2), part(last)]
@@ -115,7 +118,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_time_is_known_by_all_of_its_bytes(digits in "[0-9]{1,30}", at: prop::sample::Index, other in b'0'..=b'9') {
+        fn a_time_is_known_by_all_of_its_bytes(
+            digits in "[0-9]{1,30}", at: prop::sample::Index, other in b'0'..=b'9',
+        ) {
             let mut text = format!("{digits}\n").into_bytes();
             let last = LastTime::new(&text, 7);
             prop_assert_eq!(last.is_some(), (8..=24).contains(&text.len()));

@@ -1,16 +1,19 @@
-//! The lines that look like one seen before.
+//! The fast path, for lines that resemble earlier lines.
 //!
-//! A sender repeats itself: the same series in the same order, each with the same fields. So a line is guessed before
-//! it is read:
+//! Clients tend to send the same series in the same order, each with the same fields. The parser therefore
+//! predicts each line and verifies the prediction:
 //!
-//! 1. the key is the one that followed the last line's key the time before: one comparison of bytes; else it is looked
-//!    up by its hash; else, if its tags are plain and in order, it is a new series
-//! 2. the shape is the one the series had last: one comparison per field name, and the type says how the value reads
-//! 3. the digits of integers and timestamps are converted eight at a time, so that their number, which differs from value
-//!    to value, decides no branch
+//! 1. The predicted key is the one that followed the previous line's key last time, which takes one byte
+//!    comparison to verify. On a miss, the key is looked up by hash, and added as a new series if it has no
+//!    escapes.
+//! 2. The predicted shape is the series' previous shape. It takes one comparison per field name to verify,
+//!    and gives the type of each value.
+//! 3. Integers and timestamps are converted eight digits at a time, which avoids branching on their varying
+//!    lengths.
 //!
-//! The rule that keeps this honest: a line is either read exactly as `line` would read it, or not at all. Whatever
-//! could be an error, an escape, or merely unusual is [`Read::Unknown`], and costs one reading more.
+//! Invariant: the fast path either parses a line exactly as the slow path (`line`) would, or declines it.
+//! Possible errors, escapes and anything else unusual return [`FastResult::Fallback`], and the line is parsed
+//! again.
 
 use tidemark_engine::model::{FieldType, series_key};
 
@@ -21,25 +24,25 @@ use super::structure::{Marks, Structure};
 use super::tables::Tables;
 use super::{Flow, Options, Point, Scratch, Sink};
 
-/// What became of a line.
+/// The result of trying the fast path on a line.
 pub(super) enum Read {
-    /// The sink has it; the next line begins at `next`.
+    /// The sink accepted the point. The next line starts at `next`.
     Taken { next: usize },
     /// The sink paused.
     Paused,
-    /// Not recognised: it must be read the plain way.
+    /// The line must be parsed by the slow path.
     Unknown,
 }
 
-/// Keys and field names up to this length cannot together reach the limit of keys.
+/// The longest series key and field name on the fast path. Together they stay below the key size limit.
 pub(super) const KEY_BYTES_PLAIN: usize = 32_768;
 const NAME_BYTES_PLAIN: usize = 16_384;
 
-/// How a shape is recognised in a line.
+/// Matchers for the measurement and field names of a shape.
 #[derive(Debug, Clone)]
 pub(super) struct Pattern {
     measurement: ExpectedText,
-    /// The measurement stands in a line as it is, and the line begins with it.
+    /// True if the measurement needs no escapes and can be matched literally at the start of a line.
     is_plain: bool,
     fields: Vec<FieldPattern>,
 }
@@ -47,14 +50,14 @@ pub(super) struct Pattern {
 #[derive(Debug, Clone)]
 struct FieldPattern {
     field_type: FieldType,
-    /// An integer with a name that is short enough for [`read_gauge`].
+    /// True for an integer field whose name is short enough for [`read_small_integer`].
     may_be_gauge: bool,
-    /// With the `=` after it.
+    /// The field name, followed by `=`.
     name: ExpectedText,
 }
 
 impl Pattern {
-    /// `None` when a name would be escaped in a line, or is so long that limits matter.
+    /// Builds the pattern. Returns `None` if a field name needs escapes or is too long for the fast path.
     pub fn new(measurement: &[u8], fields: &[(FieldType, Vec<u8>)]) -> Option<Self> {
         let is_plain = |name: &[u8]| {
             name.len() <= NAME_BYTES_PLAIN
@@ -73,39 +76,41 @@ impl Pattern {
         })
     }
 
-    /// Where the measurement's name ends that begins at `at`. What follows may belong to the name of another one.
+    /// Returns the end of the measurement name if it matches at `at`. This is a prefix match, so the caller
+    /// must check that a delimiter follows.
     #[inline(always)]
     pub fn name_end(&self, body: &[u8], at: usize) -> Option<usize> {
         (self.is_plain && self.measurement.is_at(body, at)).then(|| at + self.measurement.length as usize)
     }
 }
 
-/// Buffers and memory of the fast path.
+/// The buffers and prediction state of the fast path.
 #[derive(Debug, Default)]
 pub(super) struct Fast {
     pub structure: Structure,
-    /// The values of the line being read; only the first bytes count.
+    /// The encoded values of the current line. Only a prefix of the buffer is valid.
     pub values: Vec<u8>,
     pub last_time: Option<LastTime>,
     pub habits: Habits,
     pub canonical: Canonical,
 }
 
-/// What is remembered from line to line.
+/// Prediction state that is carried from line to line.
 #[derive(Debug, Default)]
 pub(super) struct Habits {
-    /// The last line's spelling and shape, plus 1; 0 at the beginning.
+    /// The previous line's raw key ID and shape ID, each plus 1. Both are 0 at the start of a body.
     last_spelling: u32,
     pub last_shape: u32,
-    /// By shape: the shape a series had after it, plus 1. For senders whose lines take turns.
+    /// For each shape, the shape that a series switched to next, plus 1. Predicts series that alternate
+    /// between field sets.
     shape_after: Vec<u32>,
-    /// By shape: that of the line after it, plus 1. Kept of lines that pass by.
+    /// For each shape, the shape of the following line, plus 1. Maintained only while series are uncached.
     pub line_after: Vec<u32>,
 }
 
 impl Fast {
     pub fn begin_body(&mut self) {
-        // Another body may have another precision.
+        // The new body may use a different precision.
         self.last_time = None;
         self.habits.last_spelling = 0;
         self.habits.last_shape = 0;
@@ -113,7 +118,7 @@ impl Fast {
         self.habits.line_after.clear();
     }
 
-    /// Remembers a line for the guesses to come.
+    /// Updates the predictions with a parsed line.
     pub fn learn(&mut self, tables: &mut Tables, spelling: u32, shape: u32) {
         if tables.are_passing() {
             self.habits.note_line(shape);
@@ -123,7 +128,7 @@ impl Fast {
 }
 
 impl Habits {
-    /// Notes the shape of a line that passes by.
+    /// Records the shape of a line whose series is uncached.
     #[inline(always)]
     pub fn note_line(&mut self, shape: u32) {
         if self.last_shape != shape + 1 {
@@ -163,7 +168,7 @@ impl Habits {
     }
 }
 
-/// Reads the line at `at`, if it is one of the usual kind, and hands it to the sink.
+/// Tries to parse the line at `at` and pass it to the sink.
 #[inline]
 pub(super) fn read_line<S: Sink>(
     body: &[u8],
@@ -183,7 +188,7 @@ pub(super) fn read_line<S: Sink>(
     let known = tables.series(series);
     let mut guess = tables.habits[spelling as usize].shape;
     if guess == 0 {
-        // A new series: most likely the shape of its neighbour, if it is one of the same measurement.
+        // For a new series, predict the previous line's shape. The measurement is verified below.
         guess = habits.last_shape;
     }
     for _ in 0..2 {
@@ -214,7 +219,7 @@ pub(super) fn read_line<S: Sink>(
     Read::Unknown
 }
 
-/// The key's spelling, and where the fields begin.
+/// Returns the raw key ID of the key at `at` and the position of the first field.
 #[inline]
 fn read_key(
     body: &[u8],
@@ -253,7 +258,7 @@ fn read_key(
     Some((spelling, end + 1))
 }
 
-/// Adds a series whose key has no escapes; `None` when anything about it is unusual.
+/// Adds a series whose key has no escapes. Returns `None` if the key needs the slow path.
 fn add_series(
     body: &[u8],
     at: usize,
@@ -271,17 +276,17 @@ fn add_series(
     })
 }
 
-/// What follows the key.
+/// The parsed fields and timestamp of a line.
 pub(super) struct Rest {
     pub timestamp: i64,
-    /// Bytes of the values.
+    /// The length of the encoded values in bytes.
     pub values: usize,
-    /// Where the newline stands.
+    /// The position of the newline.
     pub end: usize,
 }
 
-/// Reads fields of exactly this pattern and the timestamp. Where a name ends is known; where a value ends its digits
-/// say, so that nothing is searched for.
+/// Parses fields that match `pattern` exactly, then the timestamp. No delimiter search is needed, because
+/// name lengths are known and a number ends where its digits do.
 #[inline(always)]
 pub(super) fn read_rest(
     body: &[u8],
@@ -318,7 +323,7 @@ pub(super) fn read_rest(
         let end = match field.field_type {
             FieldType::Integer => {
                 let (value, is_negative, end) = read_whole(body, at, b'i')?;
-                // Zigzag of a size and a sign; there is one zero.
+                // Zigzag-encode from magnitude and sign. Negative zero encodes as zero.
                 out.put_varint(2 * value - u64::from(is_negative & (value > 0)));
                 end
             }
@@ -375,8 +380,9 @@ pub(super) fn read_rest(
     }
 }
 
-/// Reads an integer of at most four digits and no sign, with its name: a gauge, the most of what is sent. All of it lies in one piece, so that
-/// what is known of its length need not be asked again. Its value, and where the byte after its delimiter stands.
+/// Parses `name=<digits>i` with one to four digits and no sign, the most common kind of field. It reads from
+/// one fixed-size window to avoid repeated bounds checks. Returns the value and the position after its
+/// delimiter.
 #[inline(always)]
 fn read_gauge(body: &[u8], at: usize, field: &FieldPattern) -> Option<(u64, usize)> {
     if !field.may_be_gauge {
@@ -391,11 +397,11 @@ fn read_gauge(body: &[u8], at: usize, field: &FieldPattern) -> Option<(u64, usiz
     (here[end] == b'i').then_some((value, at + end + 2))
 }
 
-/// Bytes of a line from its fields on that are read as one piece: a name, a number and a time, each of which is short.
+/// The window size for [`read_single_float_tail`]. It fits a short name, number and timestamp.
 const SHORT_REST: usize = 64;
 
-/// Reads the only field of a line, a float of a few digits, and a time that is that of the line before: sensors' lines, of which
-/// little else is left to read.
+/// Parses a single short float field followed by the same timestamp as the previous line. This is typical of
+/// sensor data.
 #[inline(always)]
 fn read_short_rest(
     body: &[u8],
@@ -417,7 +423,8 @@ fn read_short_rest(
     Some(Rest { timestamp: last_time.timestamp, values: 8, end: at + end + last_time.length - 1 })
 }
 
-/// The whole number at `at` that ends with `letter`: its size, its sign, and where the byte after the letter stands.
+/// Parses the integer at `at`, which must end with `suffix`. Returns its magnitude, whether it is negative,
+/// and the position after the suffix.
 #[inline(always)]
 fn read_whole(body: &[u8], at: usize, letter: u8) -> Option<(u64, bool, usize)> {
     let is_negative = *body.get(at)? == b'-';
@@ -425,7 +432,7 @@ fn read_whole(body: &[u8], at: usize, letter: u8) -> Option<(u64, bool, usize)> 
     (*body.get(end)? == letter).then_some((value as u64, is_negative, end + 1))
 }
 
-/// The boolean at `at`, and where it ends.
+/// Parses the boolean at `at` and returns it with its end position.
 #[inline]
 fn read_boolean(body: &[u8], at: usize) -> Option<(bool, usize)> {
     let text = body.get(at..at + 6)?;
@@ -437,8 +444,7 @@ fn read_boolean(body: &[u8], at: usize) -> Option<(bool, usize)> {
     }
 }
 
-/// Encoded values, written into a buffer that is longer than they are: at every moment there is room for all numbers
-/// still to come.
+/// Encodes values into an oversized buffer that always has space for the line's remaining numbers.
 struct Output<'a> {
     bytes: &'a mut Vec<u8>,
     length: usize,
@@ -453,10 +459,10 @@ impl<'a> Output<'a> {
         out
     }
 
-    /// Room for `extra` bytes, and then all numbers.
+    /// Reserves space for `extra` bytes plus a number for every field.
     #[inline]
     fn make_room(&mut self, extra: usize) {
-        // A varint has at most ten bytes; the widest single write has eight.
+        // A varint takes at most ten bytes, and the widest single store is eight.
         let wanted = self.length + extra + 10 * self.fields + 8;
         if self.bytes.len() < wanted {
             self.bytes.resize(2 * wanted, 0);
@@ -476,7 +482,8 @@ impl<'a> Output<'a> {
         self.length += text.len();
     }
 
-    /// LEB128. One and two bytes without a branch between them: gauges are small, but not equally small.
+    /// Appends a LEB128 varint. The one- and two-byte cases share a branch-free path, because typical values
+    /// alternate unpredictably between them.
     #[inline(always)]
     fn put_varint(&mut self, value: u64) {
         if value < 1 << 14 {

@@ -1,7 +1,7 @@
-//! Values to line protocol: what export, subscriptions and the shell print.
+//! Formats points as line protocol, for exports, subscriptions and the shell.
 //!
-//! The text reads back as the same point: escapes are those of `series_key`, floats have their shortest digits,
-//! integers and unsigned integers their letter, strings their quotes.
+//! The output parses back to the same point. Names are escaped as in `series_key`, floats use their shortest
+//! representation, integers have an `i` or `u` suffix, and strings are quoted.
 
 use tidemark_engine::model::{Batch, FieldType, Value, batch, series_key};
 
@@ -23,7 +23,7 @@ pub fn put_point<'a>(
     out.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
 }
 
-/// Appends every row of a batch as a line with its newline.
+/// Appends each row of a batch as a newline-terminated line.
 pub fn put_batch(out: &mut Vec<u8>, points: &Batch) {
     let series = points.series().whole();
     for row in points.rows() {
@@ -33,7 +33,7 @@ pub fn put_batch(out: &mut Vec<u8>, points: &Batch) {
     }
 }
 
-/// Appends a row as a line without a newline; `values` are those of the fields, encoded as in a batch.
+/// Appends a row as a line without a newline. `values` holds the field values in batch encoding.
 pub fn put_row<'a>(
     out: &mut Vec<u8>,
     key: &[u8],
@@ -46,20 +46,20 @@ pub fn put_row<'a>(
         out.push(if at == 0 { b' ' } else { b',' });
         put_field_key(out, name);
         out.push(b'=');
-        let value =
-            batch::take_value(&mut values, field_type).expect("BUG: a row without a value of its shape");
+        let value = batch::take_value(&mut values, field_type)
+            .expect("BUG: row has fewer values than its shape has fields");
         put_value(out, &value);
     }
     out.push(b' ');
     out.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
 }
 
-/// Appends a measurement's name, escaped.
+/// Appends an escaped measurement name.
 pub fn put_measurement(out: &mut Vec<u8>, name: &[u8]) {
     series_key::escape_measurement_into(out, name);
 }
 
-/// Appends `,key=value` of a tag, escaped; nothing when the value is empty.
+/// Appends an escaped `,key=value`, or nothing if the value is empty.
 pub fn put_tag(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     if value.is_empty() {
         return;
@@ -70,12 +70,12 @@ pub fn put_tag(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     series_key::escape_tag_into(out, value);
 }
 
-/// Appends a field's name, escaped.
+/// Appends an escaped field key.
 pub fn put_field_key(out: &mut Vec<u8>, name: &[u8]) {
     series_key::escape_tag_into(out, name);
 }
 
-/// Appends a value as it stands after `=`.
+/// Appends a field value in line protocol syntax.
 pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::Float(value) => put_float(out, *value),
@@ -92,7 +92,7 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// Appends a string with its quotes.
+/// Appends a quoted and escaped string.
 pub fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
     for &byte in text {
@@ -104,16 +104,16 @@ pub fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
-/// Line protocol has no word for infinities and NaN; none can be stored, and none is made up here.
+/// Appends a finite float. Line protocol cannot express infinity or NaN, and neither is ever stored.
 fn put_float(out: &mut Vec<u8>, value: f64) {
-    debug_assert!(value.is_finite(), "BUG: a stored float is finite");
+    debug_assert!(value.is_finite(), "BUG: stored float is not finite");
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value);
-    // Whole numbers carry no `.0`: shorter, and what InfluxDB's own export prints.
+    // Omit a trailing `.0`, as InfluxDB's export does.
     out.extend_from_slice(text.strip_suffix(".0").unwrap_or(text).as_bytes());
 }
 
-/// The type's letter after a number, as sent.
+/// Returns the suffix that marks a number's type in line protocol.
 pub fn type_suffix(field_type: FieldType) -> &'static str {
     match field_type {
         FieldType::Integer => "i",

@@ -1,17 +1,18 @@
-//! The plain reading of one line: what line protocol is, and every error it can have.
+//! The slow path: the reference parser for one line, and the source of all parse errors.
 //!
-//! The steps and their order decide which of several errors a client sees, so they are InfluxDB's: key, fields (with
-//! the numbers in them), the size limits, timestamp. A backslash's meaning depends on where it stands:
+//! The order of the steps determines which of several errors a client sees, so it follows InfluxDB: key,
+//! fields (including their numbers), size limits, timestamp. The meaning of a backslash depends on the
+//! context:
 //!
-//! | where | rule |
+//! | Context | Rule |
 //! |---|---|
-//! | end of a line | a backslash hides the byte after it, even a newline; so do quotes of a field value |
-//! | measurement, tags | a delimiter is literal when the byte before it is a backslash |
-//! | fields, while looking for their end | a backslash hides the byte after it |
-//! | field key, while splitting | `=` is literal when the byte before it is a backslash |
-//! | quoted value | `\"` and `\\` stand for `"` and `\` |
+//! | finding the end of a line | a backslash escapes any next byte; a quoted value can contain newlines |
+//! | measurement, tags | a delimiter is literal if the previous byte is a backslash |
+//! | finding the end of the fields | a backslash escapes the next byte |
+//! | splitting off a field key | `=` is literal if the previous byte is a backslash |
+//! | quoted value | `\"` and `\\` mean `"` and `\` |
 //!
-//! Nothing here allocates for a good line once its lists have grown.
+//! Parsing a valid line does not allocate once the buffers have grown.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -23,10 +24,10 @@ use tidemark_engine::model::{FieldType, series_key};
 use super::number;
 use super::{KEY_BYTES_MAX, Options};
 
-/// Why a line is not a point: the text after `unable to parse '<line>': `.
+/// A parse error: the text that follows `unable to parse '<line>': `.
 pub(super) type Reason = Cow<'static, str>;
 
-/// One line taken apart. Ranges are positions in the line.
+/// A parsed line. All ranges are byte offsets into the line.
 #[derive(Debug, Default)]
 pub(super) struct Line {
     /// Measurement and tags as sent.
@@ -34,11 +35,11 @@ pub(super) struct Line {
     pub measurement: Range<usize>,
     /// In the order sent.
     pub tags: Vec<Tag>,
-    /// Tag keys ascend strictly.
+    /// True if the tag keys were sent in strictly ascending order.
     pub tags_are_sorted: bool,
     /// In the order sent; a name may repeat.
     pub fields: Vec<Field>,
-    /// ns.
+    /// In nanoseconds.
     pub timestamp: i64,
 }
 
@@ -52,12 +53,12 @@ pub(super) struct Tag {
 pub(super) struct Field {
     /// As sent, escaped.
     pub name: Range<usize>,
-    /// As sent, with quotes or type letter.
+    /// As sent, including quotes or a type suffix.
     pub value: Range<usize>,
     pub field_type: FieldType,
 }
 
-/// Looks for the end of a line. What has been seen of it decides what quotes and newlines to come mean.
+/// A resumable search for the end of a line. It tracks enough state to interpret later quotes and newlines.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LineEnd {
     in_fields: bool,
@@ -67,12 +68,12 @@ pub struct LineEnd {
 }
 
 impl LineEnd {
-    /// Whether what follows stands in a text.
+    /// Returns true if the scanner is inside a quoted string.
     pub fn is_quoted(&self) -> bool {
         self.is_quoted
     }
 
-    /// Goes on at `at`: the newline that ends the line, or the end of `body`.
+    /// Resumes scanning at `at`. Returns the position of the terminating newline, or `body.len()`.
     #[inline]
     pub fn find(&mut self, body: &[u8], mut at: usize) -> usize {
         while at < body.len() {
@@ -94,19 +95,19 @@ impl LineEnd {
     }
 }
 
-/// Where the line that starts at `at` ends: its newline, or the end of the body.
+/// Returns the position of the newline that ends the line starting at `at`, or `body.len()`.
 pub(super) fn end_of_line(body: &[u8], at: usize) -> usize {
     LineEnd::default().find(body, at)
 }
 
-/// Whether the line that [`end_of_line`] says ends at `end` ends there whatever follows `body`.
+/// Returns true if `end`, a result of [`end_of_line`], cannot change when more bytes are appended to `body`.
 pub fn ends_surely(body: &[u8], end: usize) -> bool {
-    // A backslash hides the byte after it only where another follows.
+    // A backslash escapes the next byte only if at least one more byte follows.
     let may_be_hidden = end + 1 == body.len() && end > 0 && body[end - 1] == b'\\';
     end < body.len() && !may_be_hidden
 }
 
-/// Where the first byte that is not blank stands at or after `at`.
+/// Returns the position of the first non-blank byte at or after `at`.
 pub(super) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
     while at < line.len() && is_blank(line[at]) {
         at += 1;
@@ -118,7 +119,7 @@ fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | 0)
 }
 
-/// Takes apart a line that has no leading blanks and no line end.
+/// Parses a line that has no leading blanks and no line terminator.
 pub(super) fn read(line: &[u8], options: &Options, out: &mut Line) -> Result<(), Reason> {
     let at = read_key(line, out)?;
     if out.key.len() > KEY_BYTES_MAX {
@@ -135,7 +136,7 @@ fn key_too_long(bytes: usize) -> Reason {
     format!("max key length exceeded: {bytes} > {KEY_BYTES_MAX}").into()
 }
 
-/// Measurement and tags; where the blank after them stands.
+/// Parses the measurement and tags. Returns the position of the space after them.
 pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, Reason> {
     out.tags.clear();
     out.tags_are_sorted = true;
@@ -163,7 +164,7 @@ pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, Reason> {
     Ok(at)
 }
 
-/// One tag; where the comma or blank after it stands.
+/// Parses one tag. Also returns the position of the comma or space after it.
 fn read_tag(line: &[u8], start: usize) -> Result<(Tag, usize), Reason> {
     let mut at = start;
     if at >= line.len() || matches!(line[at], b' ' | b',' | b'=') {
@@ -226,13 +227,13 @@ fn check_tags(line: &[u8], out: &mut Line) -> Result<(), Reason> {
     Ok(())
 }
 
-/// Finds where the fields stand and checks every value but strings.
+/// Returns the range of the field set, and validates every value except strings.
 fn find_fields(line: &[u8], at: usize, options: &Options) -> Result<Range<usize>, Reason> {
     let start = skip_blanks(line, at);
     let mut at = start;
     let mut is_quoted = false;
     let (mut equals, mut commas) = (0usize, 0usize);
-    // A delimiter at `at - 1` that is not escaped: `at >= 2`, because a measurement and a blank come before.
+    // Checks for an unescaped delimiter at `at - 1`. `at >= 2` because a measurement and a space come first.
     let follows = |at: usize, byte: u8| line[at - 1] == byte && line[at - 2] != b'\\';
     while at < line.len() {
         match line[at] {
@@ -323,7 +324,7 @@ fn end_of_value(line: &[u8], mut at: usize, end: usize) -> usize {
     end
 }
 
-/// The type of a value by its first and last byte.
+/// Infers the type of a value from its first and last bytes.
 fn type_of(value: &[u8]) -> Result<FieldType, Reason> {
     match (value.first(), value.last()) {
         (Some(b'"'), _) if value.len() >= 2 => Ok(FieldType::String),
@@ -331,12 +332,12 @@ fn type_of(value: &[u8]) -> Result<FieldType, Reason> {
         (Some(b'0'..=b'9' | b'-' | b'.'), Some(b'u')) => Ok(FieldType::Unsigned),
         (Some(b'0'..=b'9' | b'-' | b'.'), _) => Ok(FieldType::Float),
         (Some(b't' | b'T' | b'f' | b'F'), _) => Ok(FieldType::Boolean),
-        // Only escapes in odd places lead here: the two ways to find a value's end differ.
+        // Reached only when unusual escapes make `find_fields` and `end_of_value` disagree.
         _ => Err("invalid field format".into()),
     }
 }
 
-/// The optional timestamp in ns, and nothing but blanks after it.
+/// Parses the optional timestamp into nanoseconds. Only spaces may follow it.
 fn read_timestamp(line: &[u8], at: usize, options: &Options) -> Result<i64, Reason> {
     let start = skip_blanks(line, at);
     let mut at = start;
@@ -366,14 +367,14 @@ fn is_end_of_timestamp(line: &[u8], at: usize) -> bool {
 }
 
 impl Line {
-    /// The measurement's name.
+    /// Returns the unescaped measurement name.
     pub fn name<'a>(&self, line: &'a [u8]) -> Cow<'a, [u8]> {
         unescape_name(&line[self.measurement.clone()])
     }
 
-    /// The key as sent is the canonical one.
+    /// Returns true if the key is already canonical as sent.
     pub fn key_is_canonical(&self, line: &[u8]) -> bool {
-        // A value that begins with `=` is legal unescaped, and a measurement may escape more than it must.
+        // A tag value may start with an unescaped `=`, and a measurement may have unnecessary escapes.
         self.tags_are_sorted
             && self.tags.iter().all(|tag| line[tag.value.start] != b'=')
             && memchr(b'\\', &line[self.measurement.clone()]).is_none()
@@ -394,11 +395,11 @@ impl Line {
         self.tags.iter().any(|tag| &line[tag.key.clone()] == b"time")
     }
 
-    /// Takes out fields called `time` and all but the last of equal names.
+    /// Removes fields named `time`, and all but the last field of each name.
     pub fn settle_fields(&mut self, line: &[u8]) {
         let name = |field: &Field| unescape_name(&line[field.name.clone()]);
         self.fields.retain(|field| &line[field.name.clone()] != b"time");
-        // Few fields are compared pair by pair; a line of thousands must not cost their square.
+        // Compare small field sets pairwise. Sort large ones to avoid quadratic time.
         const PAIRWISE_MAX: usize = 32;
         if self.fields.len() <= PAIRWISE_MAX {
             let mut at = 0;
@@ -424,7 +425,7 @@ impl Line {
         self.fields.retain(|_| kept.next() == Some(true));
     }
 
-    /// Measurement, tag keys and tag values are printable UTF-8.
+    /// Returns true if the measurement, tag keys and tag values are printable UTF-8.
     pub fn key_is_printable(&self, line: &[u8]) -> bool {
         is_printable(&self.name(line))
             && self.tags.iter().all(|tag| {
@@ -435,8 +436,13 @@ impl Line {
 }
 
 pub(super) fn is_printable(name: &[u8]) -> bool {
-    let is_format = |c: char| matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}');
-    let is_unassigned = |c: char| matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{f0000}'..='\u{10ffff}' | char::REPLACEMENT_CHARACTER);
+    let is_format = |c: char| {
+        matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}'
+            | '\u{2060}'..='\u{206f}' | '\u{feff}')
+    };
+    let is_unassigned = |c: char| {
+        matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{f0000}'..='\u{10ffff}') || c == char::REPLACEMENT_CHARACTER
+    };
     std::str::from_utf8(name).is_ok_and(|text| {
         text.chars().all(|c| {
             !c.is_control() && (c == ' ' || !c.is_whitespace()) && !is_format(c) && !is_unassigned(c)
@@ -444,7 +450,7 @@ pub(super) fn is_printable(name: &[u8]) -> bool {
     })
 }
 
-/// A measurement or field key from its escaped form; here `\"` stands for `"` too.
+/// Unescapes a measurement or field key. Unlike in tags, `\"` also means `"`.
 pub(super) fn unescape_name(bytes: &[u8]) -> Cow<'_, [u8]> {
     if memchr(b'\\', bytes).is_none() {
         return Cow::Borrowed(bytes);
@@ -461,7 +467,7 @@ pub(super) fn unescape_name(bytes: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(out)
 }
 
-/// Appends one value as it stands in a batch.
+/// Appends a value in batch encoding.
 pub(super) fn put_value(out: &mut Vec<u8>, value: &[u8], field_type: FieldType) -> Result<(), Reason> {
     match field_type {
         FieldType::Float => out.extend_from_slice(&number::read_f64(value)?.to_le_bytes()),

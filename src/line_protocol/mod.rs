@@ -1,20 +1,21 @@
-//! Line protocol: text to points with an error per line; values to text.
+//! The line protocol parser and formatter. Parse errors are reported per line.
 //!
-//! A body goes through [`Parser`] line by line:
+//! [`Parser`] processes a request body line by line, using these modules:
 //!
-//! 1. `fast` reads the lines that look like one seen before: a known series, a known shape, no escapes. It compares names,
-//!    takes digits eight at a time, and finds the end of a key it has not met with SIMD (`structure`). Whatever it does not
-//!    recognise at once it leaves, unread, to
-//! 2. `line`, the plain scalar reading of one line. It defines what line protocol is here, and it alone makes errors.
-//! 3. `passing` reads the lines of senders that never repeat a series, without remembering them, until `recurrence` tells
-//!    that they come again.
-//! 4. `tables` gives every distinct series and shape of the body a small number, so that a [`Sink`] keeps what it
-//!    knows about them in plain vectors.
+//! - `fast` is the fast path, for lines with a known shape and no escapes. It compares names against
+//!   predictions, converts eight digits at a time, and finds the end of an unpredicted key with SIMD
+//!   (`structure`). Any other line falls back to the slow path.
+//! - `line` is the slow path, a scalar reference parser. It defines the accepted syntax and produces all
+//!   parse errors.
+//! - `uncached` is the fast path for clients that rarely repeat a series. It bypasses the series cache until
+//!   `reuse_sampler` detects repeats.
+//! - `tables` assigns a dense ID to each distinct series and shape (a measurement plus field names and
+//!   types), so that a [`Sink`] can keep its state in vectors.
 //!
-//! Points that never were text enter beside it, through [`Points`].
+//! Points from other protocols reach a sink through [`Points`].
 //!
-//! What is NOT here: retention policies, shards, types already stored, any waiting. Bytes of names and strings
-//! are not required to be UTF-8.
+//! This module does no I/O and knows nothing about retention policies, shards or stored field types. Names
+//! and strings need not be UTF-8.
 
 mod canonical;
 pub mod encoding;
@@ -45,11 +46,11 @@ pub use tables::Shape;
 
 use tidemark_engine::model::{TIME_MAX, TIME_MIN};
 
-/// The longest series key, and the longest series key, separator and field key together, as in InfluxDB.
+/// The maximum length of a series key, and of a series key, separator and field key combined, as in InfluxDB.
 pub const KEY_BYTES_MAX: usize = 65_535;
 
-/// Fields of one row. A line with more becomes several rows of one timestamp, which merge again when they are
-/// read; the batch counts fields in a `u16`, and a shape should not outgrow a page.
+/// The maximum number of fields in a row. A wider line is split into rows with the same timestamp, which are
+/// merged on read. Batches store the field count as a `u16`, and a shape should fit in a page.
 pub const ROW_FIELDS_MAX: usize = 4_096;
 
 /// The unit of timestamps in a body.
@@ -65,7 +66,7 @@ pub enum Precision {
 }
 
 impl Precision {
-    /// Reads the `precision` parameter of a write; the empty text is nanoseconds.
+    /// Parses the `precision` parameter of a write. An empty string means nanoseconds.
     pub fn from_token(token: &str) -> Option<Self> {
         Some(match token {
             "" | "n" | "ns" => Self::Nanosecond,
@@ -78,7 +79,7 @@ impl Precision {
         })
     }
 
-    /// What [`from_token`](Self::from_token) reads.
+    /// Returns the token that [`from_token`](Self::from_token) parses to this precision.
     pub fn token(self) -> &'static str {
         match self {
             Self::Nanosecond => "ns",
@@ -90,7 +91,7 @@ impl Precision {
         }
     }
 
-    /// Nanoseconds of one unit.
+    /// Returns the length of one unit in nanoseconds.
     pub fn nanoseconds(self) -> i64 {
         match self {
             Self::Nanosecond => 1,
@@ -102,51 +103,53 @@ impl Precision {
         }
     }
 
-    /// A count of units as a timestamp in ns; `None` outside the range of time.
+    /// Converts `units` to a nanosecond timestamp. Returns `None` if it is out of range.
     #[inline]
     pub fn timestamp(self, units: i64) -> Option<i64> {
         let timestamp = units.checked_mul(self.nanoseconds())?;
         (TIME_MIN..=TIME_MAX).contains(&timestamp).then_some(timestamp)
     }
 
-    /// `now` in ns, cut to whole units: the timestamp of points that have none.
+    /// Rounds `now`, in nanoseconds, down to a whole unit. The result is the timestamp for points without
+    /// one.
     pub fn truncate(self, now: i64) -> i64 {
         now - now.rem_euclid(self.nanoseconds())
     }
 }
 
-/// How a body is to be read.
+/// Options for parsing a body.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     pub precision: Precision,
-    /// Receive time in ns, for points without a timestamp.
+    /// The receive time in nanoseconds, used for points without a timestamp.
     pub now: i64,
-    /// Accept `1u`. Off, it is an invalid number, as in InfluxDB's released builds.
+    /// Accept unsigned integers such as `1u`. InfluxDB's release builds reject them as invalid numbers.
     pub unsigned: bool,
     /// Drop points whose key is not printable text (`validate-keys`).
     pub validate_keys: bool,
 }
 
-/// The number of every series that is not remembered: the next line may be of the same one.
+/// The series ID shared by all uncached series. Two points with this ID may or may not belong to the same
+/// series.
 pub const PASSING: u32 = u32::MAX;
 
-/// One point, as a [`Sink`] gets it. All but the numbers is borrowed for the call.
+/// A point passed to a [`Sink`]. Its slices are valid only during the call.
 #[derive(Debug, Clone, Copy)]
 pub struct Point<'a> {
-    /// Number of its line in the body, from 0.
+    /// The zero-based line number in the body.
     pub line: u32,
-    /// Number of the series in this body, from 0, in order of first appearance; [`PASSING`] of one that is not remembered.
+    /// The series ID, assigned from 0 in order of first appearance, or [`UNCACHED_SERIES`].
     pub series: u32,
     /// Placement hash of the canonical key.
     pub hash: u64,
     /// The canonical series key.
     pub key: &'a [u8],
     pub shape: &'a Shape,
-    /// ns, within the range of time.
+    /// In nanoseconds, within the valid time range.
     pub timestamp: i64,
-    /// Values in the order of the shape, encoded as in a batch.
+    /// The field values in shape order, in batch encoding.
     pub values: &'a [u8],
-    /// The line as it was sent, without its newline; empty of a point that never was one.
+    /// The original line without its newline. Empty if the point did not come from line protocol.
     pub text: &'a [u8],
 }
 
@@ -157,33 +160,33 @@ impl Point<'_> {
     }
 }
 
-/// What a [`Sink`] says to a point.
+/// A [`Sink`]'s response to a point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flow {
-    /// Taken, or dropped and noted.
+    /// The sink consumed the point, by either accepting it or recording it as dropped.
     Continue,
-    /// Not taken: the parser stops before this line and will offer it again.
+    /// The sink did not consume the point. The parser stops and offers the line again in the next step.
     Pause,
 }
 
-/// Takes the points of a body.
+/// Receives the points of a body.
 pub trait Sink {
     fn point(&mut self, point: &Point<'_>) -> Flow;
 
-    /// A well-formed line that may not be stored.
+    /// Reports a well-formed line that cannot be stored.
     fn refuse(&mut self, line: u32, reason: &Refusal<'_>);
 }
 
-/// Why a well-formed point may not be stored. Its text is InfluxDB's.
+/// The reason that a well-formed point cannot be stored. The messages match InfluxDB's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal<'a> {
-    /// A tag is called `time`.
+    /// A tag is named `time`.
     TimeTag { measurement: &'a [u8] },
-    /// No field but `time`.
+    /// The only field is named `time`.
     TimeFieldOnly { measurement: &'a [u8] },
     /// A key is not printable UTF-8.
     InvalidUnicode { key: &'a [u8] },
-    /// In its own words.
+    /// A preformatted message.
     Other(&'a str),
 }
 
@@ -206,8 +209,8 @@ impl fmt::Display for Refusal<'_> {
     }
 }
 
-/// Where the first line of `bytes` ends, when that is certain: the position of its newline. `None` when more bytes may
-/// belong to it. For streams, which must be cut between lines.
+/// Returns the position of the newline that ends the first line, or `None` if the line may be incomplete.
+/// Used to split a stream at line boundaries.
 pub fn complete_line(bytes: &[u8]) -> Option<usize> {
     let newline = memchr::memchr(b'\n', bytes)?;
     if memchr::memchr2(b'"', b'\\', &bytes[..newline]).is_none() {
@@ -217,10 +220,12 @@ pub fn complete_line(bytes: &[u8]) -> Option<usize> {
     line::ends_surely(bytes, end).then_some(end)
 }
 
-/// Runs a body through the parser, fast path and plain reading side by side: what a fuzzer calls.
+/// Parses a body with both the fast and the slow path and compares the results. This is the fuzzer's entry
+/// point.
 ///
 /// # Panics
-/// When the two disagree, or a point is malformed.
+///
+/// Panics if the results differ or a point is malformed.
 pub fn fuzz(body: &[u8]) {
     parse::fuzz(body);
 }

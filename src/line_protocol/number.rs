@@ -1,21 +1,21 @@
-//! Numbers and booleans of line protocol: the exact rules and texts, and the fast conversions.
+//! Parses numbers and booleans: exact validation for the slow path, and fast conversions for the fast path.
 
 use std::borrow::Cow;
 
 use super::line::Reason;
 
-/// As InfluxDB says it; the limits are `TIME_MIN` and `TIME_MAX`.
+/// InfluxDB's error message. The bounds are `TIME_MIN` and `TIME_MAX`.
 pub(super) const TIME_OUT_OF_RANGE: &str = "time outside range -9223372036854775806 - 9223372036854775806";
 const INVALID_NUMBER: Reason = Cow::Borrowed("invalid number");
 const INVALID_BOOLEAN: Reason = Cow::Borrowed("invalid boolean");
 
-/// Characters from which an integer may not fit: only those are converted while a line is checked.
+/// The lengths at which an integer can overflow. Validation converts only numbers at least this long.
 const INTEGER_CHARACTERS_SAFE: usize = 19;
 const UNSIGNED_CHARACTERS_SAFE: usize = 20;
-/// A decimal number of fewer characters without an exponent is always finite.
+/// A shorter decimal number without an exponent is always finite.
 const FLOAT_CHARACTERS_SAFE: usize = 309;
 
-/// Checks the number at `start`; where the comma or blank after it stands.
+/// Validates the number at `start`. Returns the position of the comma or space after it.
 pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> Result<usize, Reason> {
     let mut at = start;
     let is_negative = line[at] == b'-';
@@ -76,7 +76,7 @@ pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> 
     Ok(at)
 }
 
-/// Checks the boolean at `start`; where the comma or blank after it stands.
+/// Validates the boolean at `start`. Returns the position of the comma or space after it.
 pub(super) fn check_boolean(line: &[u8], start: usize) -> Result<usize, Reason> {
     let rest = &line[start..];
     let end = rest.iter().position(|byte| matches!(byte, b',' | b' ')).unwrap_or(rest.len());
@@ -88,7 +88,7 @@ pub(super) fn check_boolean(line: &[u8], start: usize) -> Result<usize, Reason> 
     }
 }
 
-/// A decimal integer with an optional sign; the error is the one of Go's strconv.
+/// Parses a decimal integer with an optional minus sign. Errors match those of Go's `strconv`.
 pub(super) fn read_i64(text: &[u8]) -> Result<i64, Reason> {
     let (is_negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),
@@ -124,7 +124,7 @@ fn strconv(function: &str, text: &[u8], problem: &str) -> Reason {
     format!("strconv.{function}: parsing \"{}\": {problem}", String::from_utf8_lossy(text)).into()
 }
 
-/// A finite decimal float.
+/// Parses a finite decimal float.
 pub(super) fn read_f64(text: &[u8]) -> Result<f64, Reason> {
     match fast_float2::parse::<f64, _>(text) {
         Ok(value) if value.is_finite() => Ok(value),
@@ -134,21 +134,22 @@ pub(super) fn read_f64(text: &[u8]) -> Result<f64, Reason> {
 
 const ZEROS: u64 = 0x3030_3030_3030_3030;
 
-/// How many of eight bytes are digits before the first that is not, and the eight with their zero taken off.
+/// Returns the number of leading digits in eight bytes, and the bytes with ASCII digits mapped to 0
+/// through 9.
 #[inline(always)]
 fn leading_digits(text: [u8; 8]) -> (usize, u64) {
     let digits = u64::from_le_bytes(text) ^ ZEROS;
-    // The highest bit of a byte is set where it is above nine; a carry only reaches bytes after the first such.
+    // Set the high bit of each byte above nine. A carry can only affect bytes after the first such byte.
     let above_nine = (digits.wrapping_add(0x7676_7676_7676_7676) | digits) & 0x8080_8080_8080_8080;
     (above_nine.trailing_zeros() as usize / 8, digits)
 }
 
-/// The number that the first `count` (1 to 8) of eight digits make.
+/// Converts the first `count` (1 to 8) digits to a number.
 #[inline(always)]
 fn join_digits(digits: u64, count: usize) -> u64 {
-    // Zeros come before: the first digit stands in the lowest byte.
+    // Pad with leading zeros. The first digit is in the lowest byte.
     let digits = digits << (64 - 8 * count);
-    // Neighbours are joined: eight digits to four pairs, to two fours, to one number.
+    // Combine adjacent digits: eight digits into four pairs, then two groups of four, then one number.
     let pairs = digits.wrapping_mul(10).wrapping_add(digits >> 8);
     let low = (pairs & 0x0000_00ff_0000_00ff).wrapping_mul(0x000f_4240_0000_0064);
     let rest = ((pairs >> 16) & 0x0000_00ff_0000_00ff).wrapping_mul(0x0000_2710_0000_0001);
@@ -160,8 +161,8 @@ fn eight_at(body: &[u8], at: usize) -> Option<[u8; 8]> {
     body.get(at..)?.first_chunk().copied()
 }
 
-/// The digits at `at`, and where they end; `None` when there are none, when they do not fit, or when fewer than eight
-/// bytes follow.
+/// Parses the digits at `at` and returns the value and end position. Returns `None` if there are no digits,
+/// the value overflows, or an eight-byte load would pass the end of the body.
 #[inline(always)]
 pub(super) fn read_plain_u63(body: &[u8], at: usize) -> Option<(i64, usize)> {
     let (count, digits) = leading_digits(eight_at(body, at)?);
@@ -171,10 +172,10 @@ pub(super) fn read_plain_u63(body: &[u8], at: usize) -> Option<(i64, usize)> {
     (count > 0).then(|| (join_digits(digits, count) as i64, at + count))
 }
 
-/// Bytes looked at for a few digits and what stands before them.
+/// The size of the window that holds a field name and a short number.
 const PIECE: usize = 64;
 
-/// As [`read_plain_u63`], of one to four digits: in numbers half as wide.
+/// Parses one to four digits like [`read_fast_u63`], using 32-bit arithmetic.
 #[inline(always)]
 pub(super) fn read_few_digits(text: &[u8; PIECE], start: usize) -> Option<(u64, usize)> {
     let digits = u32::from_le_bytes(*text[start..].first_chunk()?) ^ ZEROS as u32;
@@ -189,7 +190,7 @@ pub(super) fn read_few_digits(text: &[u8; PIECE], start: usize) -> Option<(u64, 
     Some((u64::from(value), start + count as usize))
 }
 
-/// As [`read_plain_u63`], after the first eight digits.
+/// Continues [`read_fast_u63`] after the first eight digits, whose value is `first`.
 #[inline]
 fn read_long_u63(body: &[u8], at: usize, first: u64) -> Option<(i64, usize)> {
     const POWERS: [u64; 9] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 100_000_000];
@@ -205,7 +206,7 @@ fn read_long_u63(body: &[u8], at: usize, first: u64) -> Option<(i64, usize)> {
     let (count, digits) = leading_digits(eight_at(body, at)?);
     match count {
         0 => Some((value as i64, at)),
-        // At most 19 digits are below 2^64.
+        // Any number of up to 19 digits fits in a `u64`.
         1..=3 => i64::try_from(value * POWERS[count] + join_digits(digits, count))
             .ok()
             .map(|value| (value, at + count)),
@@ -218,8 +219,8 @@ const POWERS_OF_TEN: [f64; 23] = [
     1e19, 1e20, 1e21, 1e22,
 ];
 
-/// The float at `at` as `check_number` and `read_f64` together would read it, and where it ends; `None` for what they
-/// refuse and what has a type letter. The caller checks the byte after it.
+/// Parses the float at `at` exactly as `check_number` and `read_f64` would, and returns it with its end
+/// position. Returns `None` if it is invalid or has a type suffix. The caller checks the following byte.
 #[inline(always)]
 pub(super) fn read_plain_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     match read_short_f64(body, at) {
@@ -228,12 +229,13 @@ pub(super) fn read_plain_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     }
 }
 
-/// As [`read_plain_f64`], of more than a few digits.
+/// Parses a float that is too long for [`read_short_f64`].
 #[inline(never)]
 fn read_longer_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     let is_negative = *body.get(at)? == b'-';
     let start = at + usize::from(is_negative);
-    // Up to 19 digits fit; both numbers of the quotient are exact below 2^53 and 10^22, so it is rounded once.
+    // Up to 19 digits fit in the mantissa. The dividend (up to 2^53) and divisor (up to 10^22) are exact, so
+    // the result is rounded only once.
     let (mut mantissa, mut point_at, mut end) = (0u64, None, start);
     loop {
         let byte = *body.get(end)?;
@@ -259,8 +261,8 @@ fn read_longer_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     Some((if is_negative { -value } else { value }, end))
 }
 
-/// The first digits at `at` with one point among them at most, all within eight bytes, and where they end. It is the number that
-/// stands there if a delimiter follows.
+/// Parses up to eight bytes of digits with at most one decimal point, and returns the value and end position.
+/// The result is valid only if a delimiter follows.
 #[inline(always)]
 pub(super) fn read_short_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     let is_negative = *body.get(at)? == b'-';
@@ -268,7 +270,7 @@ pub(super) fn read_short_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     let text = eight_at(body, start)?;
     let bytes = u64::from_le_bytes(text);
     let (whole, _) = leading_digits(text);
-    // With the point taken out all digits stand side by side.
+    // Remove the decimal point to make the digits contiguous.
     let point = usize::from(bytes.checked_shr(8 * whole as u32).unwrap_or(0) as u8 == b'.');
     let before_point = !(u64::MAX << (8 * (whole & 7)));
     let joined = bytes & before_point | (bytes >> (8 * point)) & !before_point;
@@ -280,7 +282,7 @@ pub(super) fn read_short_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     Some((if is_negative { -value } else { value }, start + count + point))
 }
 
-/// A longer float than this is left to the plain way.
+/// Longer floats fall back to the slow path.
 const FLOAT_BYTES_MAX: usize = 64;
 
 #[cold]
@@ -302,7 +304,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The number at the front of `text`, where it is all of it.
+    /// Parses `text`, returning `None` unless all of it is consumed.
     fn plain_u63(text: &str) -> Option<i64> {
         let body = format!("{text}i,next=1 2345");
         read_plain_u63(body.as_bytes(), 0).filter(|(_, end)| *end == text.len()).map(|(value, _)| value)
@@ -335,11 +337,15 @@ mod tests {
         }
 
         #[test]
-        fn plain_floats_are_those_of_the_library(text in "-?[0-9]{0,22}(\\.[0-9]{0,22})?([eE][+-]?[0-9]{1,3})?") {
+        fn plain_floats_are_those_of_the_library(
+            text in "-?[0-9]{0,22}(\\.[0-9]{0,22})?([eE][+-]?[0-9]{1,3})?",
+        ) {
             let body = format!("{text} 1234567890");
             let plain = read_plain_f64(body.as_bytes(), 0);
             let exact = match check_number(body.as_bytes(), 0, false) {
-                Ok(_) if matches!(body.as_bytes()[0], b'0'..=b'9' | b'.' | b'-') => read_f64(text.as_bytes()).ok(),
+                Ok(_) if matches!(body.as_bytes()[0], b'0'..=b'9' | b'.' | b'-') => {
+                    read_f64(text.as_bytes()).ok()
+                }
                 _ => None,
             };
             prop_assert_eq!(plain.map(|(value, _)| value.to_bits()), exact.map(f64::to_bits), "{}", text);

@@ -1,4 +1,5 @@
-//! A body, line by line, into a sink: the loop, the errors, and what joins the fast path with the plain one.
+//! The parser's main loop. It sends each line through the fast or slow path to a sink, and collects the
+//! errors.
 
 use tidemark_engine::model::series_key;
 
@@ -9,22 +10,21 @@ use super::passing;
 use super::tables::{Shape, Tables, extend_signature, start_signature};
 use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Refusal, Sink};
 
-/// The error text of a body stops growing here: every bad line is counted, but a client that sends megabytes of
-/// nonsense does not get them all back.
+/// The size at which a body's error text stops growing. Further invalid lines are only counted.
 const ERROR_BYTES_MAX: usize = 1 << 20;
 
-/// What a step ended with.
+/// The reason that a parsing step ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The budget is used up; there are more lines.
+    /// The step's budget is exhausted and more lines remain.
     More,
-    /// The sink paused; the same line comes again with the next step.
+    /// The sink paused. The next step offers the same line again.
     Paused,
-    /// The body is read, or its piece as far as its lines are complete.
+    /// The body, or every complete line of the current chunk, has been parsed.
     Done,
 }
 
-/// What is kept from body to body: buffers, and the series and shapes met. One per body being read.
+/// Buffers and cached series and shapes, reused across bodies. Each concurrent parser needs its own.
 #[derive(Debug, Default)]
 pub struct Scratch {
     pub(super) tables: Tables,
@@ -36,23 +36,23 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// The key of a series met since this was asked last that is no UTF-8: it is stored as it is, and nobody can read it.
+    /// Takes the latest new series key that is not valid UTF-8, for logging. Such keys are stored unchanged.
     pub fn take_key_not_utf8(&mut self) -> Option<String> {
         self.tables.not_utf8.take()
     }
 }
 
-/// Reads one body, whole or in pieces. See the head of the module for the parts.
+/// Parses one body, either all at once or in chunks. See the module documentation for an overview.
 pub struct Parser {
     options: Options,
-    /// Timestamp of points without one.
+    /// The timestamp for points without one.
     now: i64,
-    /// What is read of the body, or of its current piece.
+    /// The current position in the body or chunk.
     at: usize,
-    /// More of the body follows after this piece.
+    /// True if more chunks follow the current one.
     is_piece: bool,
     is_begun: bool,
-    /// Of such a body nothing can be read; its error was noted.
+    /// True if the body is UTF-16. The error has been recorded, and the body is skipped.
     is_utf16: bool,
     line: u32,
     errors: String,
@@ -62,7 +62,7 @@ pub struct Parser {
     fast_path: bool,
 }
 
-/// What became of one line.
+/// The result of parsing one line on the slow path.
 enum Outcome {
     Taken,
     Paused,
@@ -90,22 +90,26 @@ impl Parser {
         }
     }
 
-    /// Goes on with what follows the lines read so far. `is_last`: it goes to the body's end; else it must end in a
-    /// newline, and its last line is left unread when that newline may belong to the line.
+    /// Starts a new chunk, which must begin right after the bytes consumed so far.
+    ///
+    /// Unless `is_last` is set, the chunk must end with a newline. Its last line is left unconsumed if that
+    /// newline may be escaped or quoted.
     pub fn begin_piece(&mut self, is_last: bool) {
         self.at = 0;
         self.is_piece = !is_last;
     }
 
-    /// Bytes of the body, or of its current piece, whose lines are read.
+    /// Returns the number of bytes parsed in the body or current chunk.
     pub fn consumed(&self) -> usize {
         self.at
     }
 
-    /// Reads lines until about `bytes_max` bytes are done, or the sink pauses. `body` is the same, or the same piece, from
-    /// step to step, and below 4 GiB, the greatest that any input accepts.
+    /// Parses about `bytes_max` bytes of lines, or until the sink pauses.
+    ///
+    /// `body` must be the same body or chunk in every step. It must be smaller than 4 GiB, which all inputs
+    /// enforce.
     pub fn step<S: Sink>(&mut self, body: &[u8], sink: &mut S, bytes_max: usize) -> Step {
-        assert!(u32::try_from(body.len()).is_ok(), "BUG: a body beyond every limit");
+        assert!(u32::try_from(body.len()).is_ok(), "BUG: body is 4 GiB or larger");
         if !self.is_begun && !body.is_empty() {
             self.is_begun = true;
             self.begin_text(body);
@@ -156,7 +160,7 @@ impl Parser {
         Step::Done
     }
 
-    /// Looks at the first bytes of a body.
+    /// Skips a byte-order mark, or rejects the body if it is UTF-16.
     fn begin_text(&mut self, body: &[u8]) {
         if body.starts_with(BYTE_ORDER_MARK) {
             self.at = BYTE_ORDER_MARK.len();
@@ -164,21 +168,22 @@ impl Parser {
             self.is_utf16 = true;
             self.lines_failed += 1;
             self.errors
-                .push_str("the text is UTF-16, and line protocol is UTF-8: save or convert it as that");
+                .push_str("the text is UTF-16, but line protocol must be UTF-8; convert it and try again");
         }
     }
 
-    /// Lines that are no points, so far.
+    /// Returns the number of lines that have failed to parse so far.
     pub fn lines_failed(&self) -> u64 {
         self.lines_failed
     }
 
-    /// Lines that the fast path took, so far.
+    /// Returns the number of lines parsed by the fast path so far.
     pub fn lines_fast(&self) -> u64 {
         self.lines_fast
     }
 
-    /// `unable to parse '<line>': <reason>` of every bad line, joined by newlines; `None` when all are good.
+    /// Returns the error text, if any, and the scratch state for reuse. The text has one `unable to parse
+    /// '<line>': <reason>` per invalid line, joined by newlines.
     pub fn into_errors(self) -> (Option<String>, Scratch) {
         let errors = (self.lines_failed > 0).then_some(self.errors);
         (errors, self.scratch)
@@ -198,7 +203,7 @@ impl Parser {
         self.errors.push_str(reason);
     }
 
-    /// The plain reading of one line.
+    /// Parses one line on the slow path.
     fn read_line<S: Sink>(&mut self, text: &[u8], sink: &mut S) -> Outcome {
         let mut parsed = std::mem::take(&mut self.scratch.line);
         let outcome = match line::read(text, &self.options, &mut parsed) {
@@ -209,7 +214,7 @@ impl Parser {
         outcome
     }
 
-    /// Hands a well-formed line to the sink, in rows of bounded width.
+    /// Passes a well-formed line to the sink, split into rows of at most [`ROW_FIELDS_MAX`] fields.
     fn offer<S: Sink>(&mut self, text: &[u8], parsed: &mut Line, sink: &mut S) -> Outcome {
         let refusal = |parsed: &Line, sink: &mut S, make: for<'a> fn(&'a [u8]) -> Refusal<'a>| {
             sink.refuse(self.line, &make(&parsed.name(text)));
@@ -257,7 +262,7 @@ impl Parser {
         Outcome::Taken
     }
 
-    /// The spelling of the line's key, added when new.
+    /// Returns the raw key ID for the line's key, adding the key if it is new.
     fn spelling(&mut self, text: &[u8], parsed: &Line) -> Result<u32, Reason> {
         let raw = &text[parsed.key.clone()];
         let hash = series_key::hash(raw);
@@ -278,7 +283,7 @@ impl Parser {
         Ok(tables.add_other(raw, hash, &self.scratch.key, &measurement))
     }
 
-    /// Encodes the values of `fields`; their shape.
+    /// Encodes the values of `fields` into the scratch buffer and returns their shape ID.
     fn encode(&mut self, text: &[u8], parsed: &Line, fields: &[line::Field]) -> Result<u32, Reason> {
         let Scratch { values, signature, tables, .. } = &mut self.scratch;
         values.clear();
@@ -289,8 +294,8 @@ impl Parser {
             line::put_value(values, &text[field.value.clone()], field.field_type)?;
             extend_signature(signature, field.field_type, &line::unescape_name(&text[field.name.clone()]));
         }
-        // Lines with a field that is left out, or that comes twice, are never taken for this shape: the fast path
-        // wants exactly these names.
+        // The fast path requires exactly these names, so it never matches this shape to a line with a `time`
+        // field or a duplicate field.
         Ok(tables.shape_with(signature, || {
             let names: Vec<_> = fields
                 .iter()
@@ -318,8 +323,8 @@ fn text_start(line: &[u8], at: usize) -> usize {
     start
 }
 
-/// A line without what ends it. A carriage return inside quotes has them behind it. Where quotes never end, a newline
-/// is left at the end of the last line.
+/// Strips the line terminator. A quoted carriage return is unaffected because the closing quote follows it.
+/// The last line can still end in a newline if it has an unclosed quote.
 fn without_end(line: &[u8]) -> &[u8] {
     let mut line = line.strip_suffix(b"\n").unwrap_or(line);
     while let Some(rest) = line.strip_suffix(b"\r") {
@@ -333,18 +338,28 @@ pub(super) fn fuzz(body: &[u8]) {
     for unsigned in [false, true] {
         let (plain, _) = collect(body, unsigned, false, Scratch::default());
         let (fast, scratch) = collect(body, unsigned, true, Scratch::default());
-        assert_eq!(fast, plain, "BUG: the fast path reads {:?} differently", String::from_utf8_lossy(body));
+        assert_eq!(fast, plain, "BUG: fast and slow paths differ on {:?}", String::from_utf8_lossy(body));
         let (again, mut scratch) = collect(body, unsigned, true, scratch);
-        assert_eq!(again, plain, "BUG: read a second time, {:?} is another", String::from_utf8_lossy(body));
+        assert_eq!(
+            again,
+            plain,
+            "BUG: warm cache changes the result for {:?}",
+            String::from_utf8_lossy(body)
+        );
         scratch.tables.let_series_pass();
         let (passing, scratch) = collect(body, unsigned, true, scratch);
-        assert_eq!(passing, plain, "BUG: read in passing, {:?} is another", String::from_utf8_lossy(body));
+        assert_eq!(
+            passing,
+            plain,
+            "BUG: uncached mode changes the result for {:?}",
+            String::from_utf8_lossy(body)
+        );
         let pieces = collect_pieces(body, unsigned, scratch);
-        assert_eq!(pieces, plain, "BUG: read in pieces, {:?} is another", String::from_utf8_lossy(body));
+        assert_eq!(pieces, plain, "BUG: chunking changes the result for {:?}", String::from_utf8_lossy(body));
     }
 }
 
-/// What a parser made of a body: one entry per point or refusal, then the errors.
+/// A parser's complete output: points, rejections and the error text.
 #[derive(Debug, PartialEq)]
 struct Collected {
     points: Vec<(u32, Vec<u8>, u64, Vec<u8>, Vec<(u8, Vec<u8>)>, i64, Vec<u8>, Vec<u8>)>,
@@ -354,13 +369,13 @@ struct Collected {
 
 impl Sink for Collected {
     fn point(&mut self, point: &Point<'_>) -> Flow {
-        assert_eq!(point.hash, series_key::hash(point.key), "BUG: hash of a key");
+        assert_eq!(point.hash, series_key::hash(point.key), "BUG: hash does not match the key");
         let mut rest = point.values;
         for (field_type, _) in &point.shape.fields {
             let length = tidemark_engine::model::batch::value_length(rest, *field_type);
-            rest = &rest[length.expect("BUG: a value that does not read back")..];
+            rest = &rest[length.expect("BUG: value fails to decode")..];
         }
-        assert!(rest.is_empty(), "BUG: values beyond the shape");
+        assert!(rest.is_empty(), "BUG: more values than the shape has fields");
         self.points.push((
             point.line,
             point.key.to_vec(),
@@ -383,7 +398,7 @@ fn fuzz_options(unsigned: bool) -> Options {
     Options { precision: super::Precision::Nanosecond, now: 1_000_000_007, unsigned, validate_keys: false }
 }
 
-/// Reads a body in two pieces, cut after the last newline of its first half.
+/// Parses a body in two chunks, split after the last newline in its first half.
 fn collect_pieces(body: &[u8], unsigned: bool, scratch: Scratch) -> Collected {
     let mut parser = Parser::new(fuzz_options(unsigned), scratch);
     let mut sink = Collected { points: Vec::new(), refusals: Vec::new(), errors: None };

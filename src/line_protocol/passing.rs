@@ -1,9 +1,9 @@
-//! Lines of series that pass by: each is seen once in a long while, so that remembering it costs more than reading it.
+//! The fast path for series that repeat so rarely that caching them costs more than parsing them.
 //!
-//! A million senders' bodies name other series each time. When what is remembered had to be forgotten without having
-//! served, bodies are read without a memory of series: the key is brought to its canonical form and hashed, and
-//! that is all, until a sample of them tells that they come again (`recurrence`). Shapes are remembered as ever. The
-//! rule of `fast` holds here too.
+//! With a million clients, each body contains different series. When the series cache fills up with few hits,
+//! the parser bypasses it and only canonicalizes and hashes each key, until `reuse_sampler` detects repeats.
+//! Shapes are still cached. As in `fast`, a line is either parsed exactly as the slow path would parse it, or
+//! declined.
 
 use tidemark_engine::model::series_key;
 
@@ -12,7 +12,7 @@ use super::fast::{Fast, Read, read_rest};
 use super::structure::Structure;
 use super::{Flow, Options, PASSING, Point, Scratch, Sink};
 
-/// Reads the line at `at` and hands it to the sink; `None` when it is not of the usual kind.
+/// Tries to parse the line at `at` and pass it to the sink. Returns `None` if it needs the slow path.
 #[inline]
 pub(super) fn read_line<S: Sink>(
     body: &[u8],
@@ -64,7 +64,8 @@ pub(super) fn read_line<S: Sink>(
     None
 }
 
-/// Where the key at `at` ends, and how it was sent, when its measurement ends at `name_end`.
+/// Scans a key whose tag layout differs from the cached one, and returns its end and form. Returns `None`
+/// unless its measurement ends at `name_end`.
 #[inline(never)]
 fn read_other_key(
     body: &[u8],

@@ -1,8 +1,9 @@
-//! Points that never were text: of Prometheus, graphite, OpenTSDB and collectd, and of queries that write. They are gathered
-//! once, numbered as those of lines are, and given to a [`Sink`] as they stand.
+//! Points that do not come from line protocol: those from Prometheus, Graphite, OpenTSDB, collectd and
+//! queries that write. They get series and shape IDs like parsed lines, and go to a [`Sink`] without being
+//! formatted as text.
 //!
-//! The key of a series has no way to write a backslash before a delimiter, nor a line break. Where a name enters, the
-//! backslashes at its end are cut, and a line break becomes `\n`.
+//! A series key cannot represent a newline, or a backslash before a delimiter. Trailing backslashes are
+//! therefore trimmed from names, and a newline becomes the two characters `\n`.
 
 use std::borrow::Cow;
 
@@ -14,26 +15,26 @@ use super::number::TIME_OUT_OF_RANGE;
 use super::tables::{Shape, Tables, extend_signature, start_signature};
 use super::{Flow, KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Refusal, Sink, Step};
 
-/// Bytes of a row beside its values, and of a series beside its key, about.
+/// The approximate memory overhead of a row and of a series, excluding values and key.
 const ROW_BYTES: usize = size_of::<Row>();
 const SERIES_BYTES: usize = 64;
 
-/// Bytes of the lines that are kept of refused points; of more of them only the reason is known.
+/// The maximum total size of the lines retained for rejected points. Beyond it, only the reason is retained.
 const REFUSED_BYTES_MAX: usize = 1 << 20;
 
-/// Points for one database and retention policy. One per batch or request.
+/// The points of one batch or request, for a single database and retention policy.
 #[derive(Debug, Default)]
 pub struct Points {
     tables: Tables,
     rows: Vec<Row>,
-    /// Of all rows, encoded as in a batch.
+    /// The values of all rows, in batch encoding.
     values: Vec<u8>,
-    /// Why points may not be stored; with the key, if it is the series that may not.
+    /// Rejection reasons, each with the series key if the series itself is invalid.
     refusals: Vec<(String, Vec<u8>)>,
-    /// Refused points as lines, one behind the other.
+    /// The rejected points as concatenated lines.
     refused_lines: Vec<u8>,
     validate_keys: bool,
-    /// The first name whose end was cut.
+    /// The first name that had trailing backslashes trimmed.
     cut: Option<String>,
     bytes: usize,
     key: Vec<u8>,
@@ -46,28 +47,28 @@ enum Row {
         series: u32,
         shape: u32,
         timestamp: i64,
-        /// Where its values begin, and how many bytes they are.
+        /// The offset and length in `values`.
         values: (u32, u32),
     },
     Refused {
-        /// By position.
+        /// An index into `rejections`.
         reason: u32,
-        /// Where its line begins, and how many bytes it is.
+        /// The offset and length in `rejected_lines`.
         line: (u32, u32),
     },
 }
 
-/// A series of [`Points`], or why it may not be stored.
+/// A handle to a series in [`Points`]: either its ID or the index of its rejection reason.
 #[derive(Debug, Clone, Copy)]
 pub struct Series(Result<u32, u32>);
 
 impl Points {
-    /// With `validate_keys`, series whose names are not printable are refused.
+    /// Creates an empty set. If `validate_keys` is set, series with unprintable names are rejected.
     pub fn new(validate_keys: bool) -> Self {
         Self { validate_keys, ..Self::default() }
     }
 
-    /// Points, and those that are refused.
+    /// Returns the number of rows, including rejected ones.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
@@ -76,17 +77,17 @@ impl Points {
         self.rows.is_empty()
     }
 
-    /// Memory they take, about.
+    /// Returns the approximate memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// A name that lost the backslashes at its end, if one did.
+    /// Returns the first name that had trailing backslashes trimmed, if any.
     pub fn cut_name(&self) -> Option<&str> {
         self.cut.as_deref()
     }
 
-    /// The series of the points to come. Tags without a value are left out.
+    /// Returns a series handle for [`add`](Self::add). Tags with empty values are skipped.
     pub fn series<'n>(
         &mut self,
         measurement: &'n [u8],
@@ -124,7 +125,7 @@ impl Points {
         Series(Ok(self.tables.series_of(spelling)))
     }
 
-    /// Adds a point of values that can be stored; without one there is none.
+    /// Adds a point, unless `fields` is empty. The caller must pass only storable values.
     pub fn add<'n>(
         &mut self,
         series: Series,
@@ -164,7 +165,7 @@ impl Points {
         }
     }
 
-    /// Where the values of a row begin.
+    /// Starts a row and returns the offset of its values.
     fn begin_row(&mut self, series: u32) -> usize {
         self.signature.clear();
         start_signature(&mut self.signature, self.tables.series(series).measurement_id);
@@ -191,7 +192,7 @@ impl Points {
         self.rows.push(Row::Point { series, shape, timestamp, values });
     }
 
-    /// Adds the shape of `self.signature`; `None` when two of its fields have one name.
+    /// Adds the shape for `self.signature`. Returns `None` if it has duplicate field names.
     fn add_shape(&mut self, measurement_id: u32) -> Option<u32> {
         let shape = Shape::unread(self.tables.measurement(measurement_id), measurement_id, &self.signature);
         let mut names: Vec<_> = shape.fields.iter().map(|(_, name)| name).collect();
@@ -209,7 +210,7 @@ impl Points {
         self.refusals.len() as u32 - 1
     }
 
-    /// Adds a point that may not be stored. `series`: its own, if that may be.
+    /// Adds a rejected point. `series` is its series ID, if the series itself is valid.
     fn add_refused<'n>(
         &mut self,
         reason: u32,
@@ -229,7 +230,7 @@ impl Points {
         self.rows.push(Row::Refused { reason, line: (start as u32, length as u32) });
     }
 
-    /// The point at a position as a line with its time in ns, also if it is refused.
+    /// Formats the point at index `at`, even a rejected one, as a line with a nanosecond timestamp.
     pub fn line(&self, at: usize) -> Vec<u8> {
         let mut line = Vec::new();
         match self.rows[at] {
@@ -245,7 +246,7 @@ impl Points {
         line
     }
 
-    /// Why the series in `self.key` may not be stored, in the words lines have for it.
+    /// Returns the error for the series in `self.key` if it is invalid. The messages match the parser's.
     fn refusal(&self, measurement: &[u8], tags: &[(Cow<'_, [u8]>, Cow<'_, [u8]>)]) -> Option<String> {
         let is_printed = || {
             let names = tags.iter().flat_map(|(name, value)| [name, value]);
@@ -268,7 +269,7 @@ impl Points {
         }
     }
 
-    /// A name as the key of a series can hold it.
+    /// Trims trailing backslashes and replaces newlines, so that a series key can hold the name.
     fn storable<'n>(&mut self, name: &'n [u8]) -> Cow<'n, [u8]> {
         let mut kept = name;
         while let Some(rest) = kept.strip_suffix(b"\\") {
@@ -283,7 +284,7 @@ impl Points {
         Cow::Owned(kept.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\\n"[..]))
     }
 
-    /// Gives the points from position `at` on to a sink, `points_max` of them, or until it pauses.
+    /// Passes up to `points_max` points to the sink, starting at index `at`. Stops early if the sink pauses.
     pub fn step<S: Sink>(&self, at: &mut usize, sink: &mut S, points_max: usize) -> Step {
         let stop = at.saturating_add(points_max);
         while let Some(row) = self.rows.get(*at) {
@@ -316,7 +317,7 @@ impl Points {
     }
 }
 
-/// A tag's name as it stands in a key.
+/// Escapes a tag name for use in a series key.
 fn escape_tag(name: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     if !name.iter().any(|byte| matches!(byte, b',' | b'=' | b' ')) {
         return name;
@@ -330,7 +331,7 @@ fn escape_tag(name: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
 mod tests {
     use super::*;
 
-    /// Lines and refusals, as a sink gets them.
+    /// Records the points and rejections that a sink receives, as text.
     #[derive(Default)]
     struct Seen(Vec<String>);
 

@@ -1,23 +1,24 @@
-//! Whether series that pass by come again soon enough to be worth remembering.
+//! Estimates whether uncached series repeat soon enough to be worth caching.
 //!
-//! Of the keys one in so many is kept, chosen by its hash, so that a series is always kept or never. What is found among
-//! the last of them was seen within about as many series as `tables` would remember.
+//! Series are sampled by hash, so a given series is either always or never sampled. The window of recent
+//! samples spans about as many series as the cache in `tables` holds, so a repeat within it predicts a cache
+//! hit.
 
 use super::tables::KNOWN_PART_MIN;
 
-/// One series in so many is sampled.
+/// One in this many series is sampled.
 const SAMPLED: u64 = 256;
-/// Sampled series kept: those of some ten thousand series before.
+/// The number of sampled series retained. They represent about 16,000 series.
 const KEPT: usize = 64;
-/// Samples that a judgement takes.
+/// The number of samples needed for a decision.
 const SAMPLES_MIN: u32 = 32;
-/// After so many lines of which fewer were sampled, there are few series, again and again.
+/// If this many lines yield too few samples, the input must consist of a few series that repeat.
 const LINES_MAX: u32 = 16_384;
 
-/// See the head of this file.
+/// Samples series hashes to detect reuse.
 #[derive(Debug)]
 pub(super) struct Recurrence {
-    /// The last sampled hashes, the oldest at `at`.
+    /// A ring buffer of sampled hashes. The oldest is at `at`.
     recent: [u64; KEPT],
     at: usize,
     lines: u32,
@@ -32,11 +33,11 @@ impl Default for Recurrence {
 }
 
 impl Recurrence {
-    /// Notes a line by the hash of its series.
+    /// Records a line, given its series hash.
     #[inline]
     pub fn note(&mut self, hash: u64) {
         self.lines += 1;
-        // Not the lowest bits, which place a series: bodies may hold the series of one shard alone.
+        // Avoid the low bits, which select the shard, because a body may contain series of only one shard.
         if (hash >> 32).is_multiple_of(SAMPLED) {
             self.sample(hash);
         }
@@ -53,7 +54,7 @@ impl Recurrence {
         }
     }
 
-    /// Whether enough of them come again. Once enough was seen to tell that they do not, it begins anew.
+    /// Returns true if enough series repeat. Resets the counts whenever there were enough samples to decide.
     pub fn is_found(&mut self) -> bool {
         let is_found = if self.sampled < SAMPLES_MIN {
             self.lines >= LINES_MAX

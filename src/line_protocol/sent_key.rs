@@ -1,8 +1,8 @@
-//! Keys of series that stand alone, as they were sent once: the files of an InfluxDB have them so.
+//! Canonicalizes standalone series keys in their original form, as found in InfluxDB's data files.
 
 use super::line::{Line, read_key};
 
-/// Its buffers serve again.
+/// A series key parser with reusable buffers.
 #[derive(Debug, Default)]
 pub struct KeyReader {
     line: Line,
@@ -11,11 +11,11 @@ pub struct KeyReader {
 }
 
 impl KeyReader {
-    /// The canonical form of a key; `None`: no line can begin with it.
+    /// Returns the canonical form of a key, or `None` if it is not a valid line protocol key.
     pub fn canonical(&mut self, sent: &[u8]) -> Option<&[u8]> {
         self.text.clear();
         self.text.extend_from_slice(sent);
-        // What ends a key in a line.
+        // In a line, a space terminates the key.
         self.text.push(b' ');
         if read_key(&self.text, &mut self.line).ok()? != sent.len() {
             return None;

@@ -1,25 +1,27 @@
-//! Where the structural bytes of a key stand: comma, equals sign, blank, quote, backslash, newline.
+//! Finds the structural bytes in a series key: comma, equals sign, space, quote, backslash and newline.
 //!
-//! A table look-up by low nibble tells five of the six apart 32 bytes at a time, a comparison finds the sixth; the
-//! bits of the answer become positions. The vectors are compiled in where the target has AVX2 (ours always asks for
-//! it, see .cargo/config.toml); elsewhere a plain loop gives the same positions.
+//! A table lookup on the low nibble matches five of the six, 32 bytes at a time, and a comparison matches the
+//! backslash. The resulting bitmask is converted to positions. The SIMD code requires AVX2, which
+//! `.cargo/config.toml` enables; other targets use an equivalent scalar loop.
 
-/// Positions kept for one key. A line whose key has more is read the plain way.
+/// The maximum number of positions for one key. A key with more falls back to the slow path.
 pub(super) const POSITIONS_MAX: usize = 512;
 
-/// Bytes looked at in one go.
+/// The number of bytes scanned per iteration.
 const BLOCK: usize = 64;
-/// Bytes of one vector.
+/// The size of one SIMD vector.
 const HALF: usize = 32;
 
-/// Positions written in one go: of the last block of a key, and of the others.
+/// The number of positions written without branching, for sparse blocks (typically a key's last) and for
+/// others.
 const FEW_AT_ONCE: usize = 4;
 const AT_ONCE: usize = 12;
 
-/// The structural bytes of one key.
+/// Finds the structural bytes of one key at a time.
 #[derive(Debug)]
 pub(super) struct Structure {
-    /// Positions in the body, ascending. A block writes its positions in whole groups, hence the room beyond the limit.
+    /// Ascending positions in the body. The extra capacity is needed because a block writes positions in
+    /// whole groups.
     positions: Box<[u32; POSITIONS_MAX + BLOCK]>,
 }
 
@@ -29,30 +31,32 @@ impl Default for Structure {
     }
 }
 
-/// The structural bytes of a key, and the blank after it.
+/// The structural bytes of a key, including the space after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Marks<'a> {
-    /// Where they stand in the body, ascending.
+    /// Ascending positions in the body.
     pub places: &'a [u32],
-    /// None follows directly on another: no name and no value is empty.
+    /// True if no two are adjacent, which means that no name or value is empty.
     pub are_apart: bool,
 }
 
 impl Structure {
-    /// Finds the structural bytes from `at` to the first blank, which is the last of them. `None` when a backslash or a
-    /// newline comes before it, when the body ends before the last block does, or there are too many: then the plain way
-    /// is taken.
+    /// Finds the structural bytes from `at` up to and including the first space.
+    ///
+    /// Returns `None` if a backslash or newline comes first, the body ends within the last block, or there
+    /// are too many positions. The caller then uses the slow path.
     #[inline]
     pub fn find(&mut self, body: &[u8], at: usize) -> Option<Marks<'_>> {
         let mut count = 0;
         let mut at = at;
-        // Bits of those that follow on another, and whether the last byte of the block before was one.
+        // `adjacent` marks structural bytes that directly follow another. `carry` is 1 if the previous block
+        // ended with one.
         let (mut following, mut last) = (0, 0);
         loop {
             let block: &[u8; BLOCK] = body.get(at..at + BLOCK)?.try_into().ok()?;
             let (structural, ends) = masks(block);
             let room: &mut [u32; BLOCK] = (&mut self.positions[count..count + BLOCK]).try_into().ok()?;
-            // The bits up to the first end.
+            // Keep the bits up to and including the first terminator.
             let bits = structural & (ends ^ ends.wrapping_sub(1));
             following |= bits & (bits << 1 | last);
             last = bits >> (BLOCK - 1);
@@ -70,11 +74,12 @@ impl Structure {
     }
 }
 
-/// Writes the positions of the set bits, and some arbitrary numbers after them; how many are set.
+/// Writes the positions of the set bits to `out` and returns their count. Later entries may be overwritten
+/// with garbage.
 #[inline]
 fn spread(bits: u64, base: u32, out: &mut [u32; BLOCK]) -> usize {
     let count = bits.count_ones() as usize;
-    // So many at once without a branch: a loop that ends at another count each time costs more than the writes.
+    // Write a fixed number of entries, because a mispredicted loop exit costs more than the extra stores.
     if count <= FEW_AT_ONCE {
         write_first::<FEW_AT_ONCE>(bits, base, out);
         return count;
@@ -89,7 +94,7 @@ fn spread(bits: u64, base: u32, out: &mut [u32; BLOCK]) -> usize {
     count
 }
 
-/// Writes the positions of the first set bits; those that are left.
+/// Writes the positions of the lowest `N` set bits and returns the remaining bits.
 #[inline(always)]
 fn write_first<const N: usize>(mut bits: u64, base: u32, out: &mut [u32; BLOCK]) -> u64 {
     for slot in &mut out[..N] {
@@ -99,22 +104,24 @@ fn write_first<const N: usize>(mut bits: u64, base: u32, out: &mut [u32; BLOCK])
     bits
 }
 
-/// Finds one structural byte after another, where what lies between is looked at only in part. A block is looked at once.
+/// A forward-only cursor over structural bytes, for callers that skip parts of the key. It caches the mask of
+/// the current block.
 pub(super) struct Ends {
-    /// Where the last block begins, and its structural bytes.
+    /// The start of the current block. `mask` marks its structural bytes.
     block_at: usize,
     marks: u64,
 }
 
 impl Ends {
-    /// `None` when the body ends soon after `at`.
+    /// Creates a cursor at `at`. Returns `None` if less than a block remains.
     #[inline(always)]
     pub fn new(body: &[u8], at: usize) -> Option<Self> {
         let (marks, _) = masks(body.get(at..)?.first_chunk()?);
         Some(Self { block_at: at, marks })
     }
 
-    /// The first structural byte from `at` on, which never goes back. `None` when the body ends soon after it.
+    /// Returns the first structural byte at or after `at`, which must not decrease between calls. Returns
+    /// `None` if it needs a block that extends past the body.
     #[inline(always)]
     pub fn next(&mut self, body: &[u8], mut at: usize) -> Option<usize> {
         loop {
@@ -131,24 +138,24 @@ impl Ends {
     }
 }
 
-/// The masks of both halves: see [`half_masks`].
+/// Combines the [`vector_masks`] of both halves of a block.
 #[inline(always)]
 fn masks(block: &[u8; BLOCK]) -> (u64, u64) {
     let half =
-        |at: usize| half_masks(block[at..].first_chunk().expect("BUG: a block of less than two halves"));
+        |at: usize| vector_masks(block[at..].first_chunk().expect("BUG: block is shorter than two vectors"));
     let ((low, low_ends), (high, high_ends)) = (half(0), half(HALF));
     (u64::from(low) | u64::from(high) << HALF, u64::from(low_ends) | u64::from(high_ends) << HALF)
 }
 
-/// Bits of the structural bytes, and of those among them that end a key or make it unusual: blank, newline, backslash.
+/// Returns bitmasks of the structural bytes and of the terminators (space, newline and backslash).
 #[cfg(not(all(target_arch = "x86_64", target_feature = "avx2")))]
 #[inline]
-fn half_masks(half: &[u8; HALF]) -> (u32, u32) {
-    plain_masks(half)
+fn vector_masks(half: &[u8; HALF]) -> (u32, u32) {
+    scalar_masks(half)
 }
 
 #[cfg(any(test, not(all(target_arch = "x86_64", target_feature = "avx2"))))]
-fn plain_masks(half: &[u8; HALF]) -> (u32, u32) {
+fn scalar_masks(half: &[u8; HALF]) -> (u32, u32) {
     let (mut structural, mut ends) = (0, 0);
     for (at, byte) in half.iter().enumerate() {
         structural |= u32::from(matches!(byte, b',' | b'=' | b' ' | b'"' | b'\\' | b'\n')) << at;
@@ -159,11 +166,11 @@ fn plain_masks(half: &[u8; HALF]) -> (u32, u32) {
 
 #[cfg(all(target_arch = "x86_64", target_feature = "avx2"))]
 #[inline(always)]
-fn half_masks(half: &[u8; HALF]) -> (u32, u32) {
+fn vector_masks(half: &[u8; HALF]) -> (u32, u32) {
     use std::arch::x86_64::*;
 
-    // The byte wanted at each low nibble. Where none is, 0: no byte with another low nibble than 0 is 0, and the blank
-    // holds nibble 0.
+    // The structural byte for each low nibble. Unused entries are 0 and never match, because a zero byte
+    // selects entry 0, which is the space.
     const WANTED: [i8; 16] = {
         let mut table = [0; 16];
         table[0x0] = b' ' as i8;
@@ -173,8 +180,8 @@ fn half_masks(half: &[u8; HALF]) -> (u32, u32) {
         table[0xd] = b'=' as i8;
         table
     };
-    // SAFETY: the load reads an array of 32 bytes, and needs no alignment; AVX2 is enabled for the whole build, which the cfg
-    // above checks. The rest computes on registers.
+    // SAFETY: The unaligned load reads exactly the 32 bytes of `half`. The `cfg` above guarantees AVX2, and
+    // the other intrinsics only use registers.
     unsafe {
         let wanted = _mm256_setr_epi8(
             WANTED[0], WANTED[1], WANTED[2], WANTED[3], WANTED[4], WANTED[5], WANTED[6], WANTED[7],
@@ -205,7 +212,7 @@ mod tests {
             for at in 0..HALF {
                 let mut half = [b'x'; HALF];
                 half[at] = byte;
-                assert_eq!(half_masks(&half), plain_masks(&half), "{byte} at {at}");
+                assert_eq!(vector_masks(&half), scalar_masks(&half), "{byte} at {at}");
             }
         }
     }
@@ -229,12 +236,18 @@ mod tests {
     proptest! {
         #[test]
         fn positions_are_those_a_plain_loop_finds(
-            bytes in prop::collection::vec(prop::sample::select(b"ab,= \"\\\n\xc2\x00\x2b".to_vec()), 64..400),
+            bytes in prop::collection::vec(
+                prop::sample::select(b"ab,= \"\\\n\xc2\x00\x2b".to_vec()),
+                64..400,
+            ),
             start in 0usize..64,
         ) {
             let mut structure = Structure::default();
             let found = structure.find(&bytes, start);
-            let end = bytes[start..].iter().position(|b| matches!(b, b' ' | b'\n' | b'\\')).map(|end| start + end);
+            let end = bytes[start..]
+                .iter()
+                .position(|b| matches!(b, b' ' | b'\n' | b'\\'))
+                .map(|end| start + end);
             let block_end = |end: usize| start + ((end - start) / BLOCK + 1) * BLOCK;
             let is_plain = end.is_some_and(|end| bytes[end] == b' ' && block_end(end) <= bytes.len());
             prop_assert_eq!(found.is_some(), is_plain);

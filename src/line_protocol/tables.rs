@@ -1,61 +1,62 @@
-//! The distinct series and shapes of the bodies read so far, numbered in order of appearance.
+//! A cache of the series and shapes seen in recent bodies, with IDs assigned in order of appearance.
 //!
-//! A series is found by the bytes of its key as sent: those are what the next line repeats, and the next body. Keys that
-//! are canonical as sent stand once in an arena; the others have their canonical form there too, and share the number of
-//! every other spelling of it. When a body begins and too much is remembered, all is forgotten.
+//! Series are looked up by raw key (the key exactly as sent), because clients repeat those bytes. A raw key
+//! that is already canonical is stored once in the arena. For any other, the canonical form is stored too,
+//! and all raw keys of a series map to the same series ID. If the cache is too large at the start of a body,
+//! it is cleared.
 
 use hashbrown::HashTable;
 use tidemark_engine::model::{FieldType, series_key};
 
 use super::recurrence::Recurrence;
 
-/// Measurement and fields of a row, in order: one per distinct combination.
+/// A distinct combination of a measurement and an ordered list of field names and types.
 #[derive(Debug, Clone)]
 pub struct Shape {
-    /// Number in these tables, from 0.
+    /// The zero-based shape ID.
     pub id: u32,
-    /// Name, unescaped.
+    /// The unescaped measurement name.
     pub measurement: Vec<u8>,
     pub(super) measurement_id: u32,
-    /// The bytes that tell it from other shapes; see [`Tables::shape_with`].
+    /// The bytes that uniquely identify this shape. See [`ParseCache::intern_shape`].
     pub(super) signature: Vec<u8>,
     /// Type and unescaped name of each field.
     pub fields: Vec<(FieldType, Vec<u8>)>,
-    /// How the fast path recognises it; `None` when a name needs escapes.
+    /// The fast path's matcher, or `None` if the fast path cannot match this shape.
     pub(super) pattern: Option<super::fast::Pattern>,
 }
 
 impl Shape {
-    /// Types and names of the fields, as a batch wants them.
+    /// Returns the field types and names in the form that a batch expects.
     pub fn field_refs(&self) -> impl ExactSizeIterator<Item = (FieldType, &[u8])> {
         self.fields.iter().map(|(field_type, name)| (*field_type, name.as_slice()))
     }
 
-    /// The shape of a signature that no line has to be compared with.
+    /// Builds a shape from a signature, without a fast path pattern.
     pub(super) fn unread(measurement: &[u8], measurement_id: u32, signature: &[u8]) -> Self {
         let (measurement, fields) = (measurement.to_vec(), fields_of_signature(signature));
         Self { id: 0, measurement, measurement_id, signature: Vec::new(), fields, pattern: None }
     }
 }
 
-/// A stretch of the arena.
+/// A byte range in the arena.
 #[derive(Debug, Clone, Copy)]
 struct Span {
     at: u32,
     length: u32,
 }
 
-/// One spelling of a series key.
+/// A series key exactly as a client sent it.
 #[derive(Debug, Clone, Copy)]
 struct Spelling {
     hash: u64,
     raw: Span,
     series: u32,
-    /// See [`Tables::may_be_guessed`].
+    /// See [`ParseCache::is_predictable`].
     may_be_guessed: bool,
 }
 
-/// A series met.
+/// A cached series.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Series {
     /// Placement hash.
@@ -64,16 +65,16 @@ pub(super) struct Series {
     pub measurement_id: u32,
 }
 
-/// What usually follows: lines of one sender repeat their order.
+/// The prediction for a raw key, based on the last time it was seen.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Habit {
-    /// The spelling that came after this one, plus 1; 0 when none did yet.
+    /// The ID of the raw key on the following line, plus 1, or 0 if unknown.
     pub next: u32,
-    /// The shape it last had, plus 1; 0 when none is known.
+    /// The ID of its last shape, plus 1, or 0 if unknown.
     pub shape: u32,
 }
 
-/// See the head of this file.
+/// Interns raw keys, series, measurements and shapes.
 #[derive(Debug, Default)]
 pub(super) struct Tables {
     spellings: Vec<Spelling>,
@@ -85,25 +86,25 @@ pub(super) struct Tables {
     by_measurement: HashTable<u32>,
     shapes: Vec<Shape>,
     by_shape: HashTable<u32>,
-    /// Lines whose key was remembered, and not, since all was forgotten last.
+    /// Key lookup hits and misses since the cache last outgrew its size limit.
     known: u32,
     new: u32,
-    /// While series are read without being remembered: whether they come again.
+    /// Set while series are uncached, to detect when they start to repeat.
     passing: Option<Recurrence>,
-    /// The last new key that is no UTF-8, for the log.
+    /// The latest new key that is not valid UTF-8, for logging.
     pub not_utf8: Option<String>,
 }
 
-/// A body begins with empty tables when they hold more than this: a sender of some ten thousand series finds all of them
-/// again, one that never repeats itself costs no more memory than its largest body.
+/// The cache is cleared at the start of a body if it exceeds this size. That fits a few tens of thousands of
+/// series, and bounds memory use for clients that never repeat a series.
 const KEPT_BYTES_MAX: usize = 4 << 20;
-/// When less than one line in so many was of a remembered series until all had to be forgotten, series pass by.
+/// Series caching is disabled if the cache fills up with more than this many misses per hit.
 pub(super) const KNOWN_PART_MIN: u32 = 4;
-/// As [`KEPT_BYTES_MAX`], of shapes.
+/// The cache is also cleared if it holds more shapes than this.
 const KEPT_SHAPES_MAX: usize = 1_024;
 
 impl Tables {
-    /// Begins a body. When all is forgotten, numbers begin from 0 again.
+    /// Prepares for a new body. If this clears the cache, IDs restart at 0.
     pub fn begin_body(&mut self) {
         let bytes = self.bytes();
         if self.passing.as_mut().is_some_and(Recurrence::is_found) {
@@ -116,7 +117,7 @@ impl Tables {
             (self.known, self.new) = (0, 0);
         }
         if bytes > 4 * KEPT_BYTES_MAX {
-            // What was taken for one huge body is given back with it.
+            // Release the memory that an unusually large body allocated.
             *self = Self { passing: self.passing.take(), ..Self::default() };
         } else if bytes > KEPT_BYTES_MAX || self.shapes.len() > KEPT_SHAPES_MAX {
             self.spellings.clear();
@@ -131,18 +132,18 @@ impl Tables {
         }
     }
 
-    /// Remembers no series of the next bodies, until enough of them come again.
+    /// Stops caching series until enough of them repeat.
     pub fn let_series_pass(&mut self) {
         self.passing = Some(Recurrence::default());
     }
 
-    /// Whether series are not to be remembered.
+    /// Returns true while series are not being cached.
     #[inline]
     pub fn are_passing(&self) -> bool {
         self.passing.is_some()
     }
 
-    /// Notes a line of a series that passed by, by its placement hash.
+    /// Records a line of an uncached series, given its placement hash.
     #[inline]
     pub fn note_passed(&mut self, hash: u64) {
         if let Some(recurrence) = &mut self.passing {
@@ -160,7 +161,7 @@ impl Tables {
         self.new = self.new.wrapping_add(1);
     }
 
-    /// Memory of what is remembered, about, without the shapes.
+    /// Returns the approximate memory usage, excluding shapes.
     fn bytes(&self) -> usize {
         self.arena.len()
             + self.spellings.len() * (size_of::<Spelling>() + size_of::<Habit>() + size_of::<Series>() + 8)
@@ -178,14 +179,14 @@ impl Tables {
         span
     }
 
-    /// The key of a spelling as sent.
+    /// Returns the bytes of a raw key.
     #[inline]
     pub fn raw(&self, spelling: u32) -> &[u8] {
         self.span(self.spellings[spelling as usize].raw)
     }
 
-    /// A line that begins with these very bytes and a blank has this key, wherever it ends. Not so with two backslashes
-    /// in a row: the end of a line and the end of a key read those differently.
+    /// Returns true if any line that starts with this raw key and a space has exactly this key. That does not
+    /// hold for keys with consecutive backslashes, which the line and key scanners interpret differently.
     #[inline]
     pub fn may_be_guessed(&self, spelling: u32) -> bool {
         self.spellings[spelling as usize].may_be_guessed
@@ -201,7 +202,7 @@ impl Tables {
         &self.series[series as usize]
     }
 
-    /// The canonical key of a series.
+    /// Returns the canonical key of a series.
     #[inline]
     pub fn key(&self, series: u32) -> &[u8] {
         self.span(self.series[series as usize].key)
@@ -212,7 +213,7 @@ impl Tables {
         &self.shapes[shape as usize]
     }
 
-    /// The spelling with these raw bytes, whose hash is `hash`.
+    /// Returns the ID of the raw key `raw`, whose hash is `hash`.
     #[inline]
     pub fn find(&self, hash: u64, raw: &[u8]) -> Option<u32> {
         self.by_raw
@@ -223,7 +224,7 @@ impl Tables {
             .copied()
     }
 
-    /// Adds a series whose key is canonical as sent.
+    /// Adds a series whose raw key is canonical, and returns the raw key ID.
     pub fn add_canonical(&mut self, raw: &[u8], hash: u64, measurement: &[u8]) -> u32 {
         let span = self.store(raw);
         let measurement_id = self.measurement_id(measurement);
@@ -231,7 +232,8 @@ impl Tables {
         self.add_spelling(hash, span, self.series.len() as u32 - 1)
     }
 
-    /// Adds the spelling `raw` of the series with the canonical key `key`, and the series if it is new.
+    /// Adds `raw` as an alias for the canonical key `key`, adding the series if it is new. Returns the raw
+    /// key ID.
     pub fn add_other(&mut self, raw: &[u8], hash: u64, key: &[u8], measurement: &[u8]) -> u32 {
         let key_hash = series_key::hash(key);
         let series = match self.find(key_hash, key) {
@@ -259,7 +261,7 @@ impl Tables {
         at
     }
 
-    /// The name of a measurement by its number.
+    /// Returns the name of the measurement with this ID.
     pub fn measurement(&self, id: u32) -> &[u8] {
         &self.measurements[id as usize]
     }
@@ -276,13 +278,13 @@ impl Tables {
         at
     }
 
-    /// The shape with this signature (see [`start_signature`]).
+    /// Returns the ID of the shape with this signature (see [`start_signature`]).
     pub fn find_shape(&self, signature: &[u8]) -> Option<u32> {
         let hash = series_key::hash(signature);
         self.by_shape.find(hash, |&at| self.shapes[at as usize].signature == signature).copied()
     }
 
-    /// As [`find_shape`](Self::find_shape), made when new; its `id` is set here.
+    /// Returns the ID of the shape with this signature. If it is new, calls `make` and assigns the ID.
     pub fn shape_with(&mut self, signature: &[u8], make: impl FnOnce() -> Shape) -> u32 {
         if let Some(at) = self.find_shape(signature) {
             return at;
@@ -301,26 +303,27 @@ fn may_be_guessed(raw: &[u8]) -> bool {
     backslashes.all(|at| raw.get(at + 1) != Some(&b'\\'))
 }
 
-/// The bytes that tell two shapes apart: measurement first.
+/// Starts a signature, the byte string that identifies a shape, with the measurement ID.
 pub(super) fn start_signature(out: &mut Vec<u8>, measurement_id: u32) {
     out.extend_from_slice(&measurement_id.to_le_bytes());
 }
 
-/// One more field of a signature.
+/// Appends a field to a signature.
 pub(super) fn extend_signature(out: &mut Vec<u8>, field_type: FieldType, name: &[u8]) {
     out.push(field_type as u8);
     out.extend_from_slice(&(name.len() as u32).to_le_bytes());
     out.extend_from_slice(name);
 }
 
-/// Types and names of the fields of a signature.
+/// Decodes the field types and names from a signature.
 fn fields_of_signature(mut signature: &[u8]) -> Vec<(FieldType, Vec<u8>)> {
     let mut fields = Vec::new();
     signature = &signature[size_of::<u32>()..];
     while let [field_type, rest @ ..] = signature {
-        let (length, rest) = rest.split_first_chunk().expect("BUG: a signature that is cut");
+        let (length, rest) = rest.split_first_chunk().expect("BUG: truncated shape signature");
         let (name, rest) = rest.split_at(u32::from_le_bytes(*length) as usize);
-        let field_type = FieldType::from_byte(*field_type).expect("BUG: a signature with another type");
+        let field_type =
+            FieldType::from_byte(*field_type).expect("BUG: invalid field type in shape signature");
         fields.push((field_type, name.to_vec()));
         signature = rest;
     }

@@ -1,4 +1,5 @@
-//! Line protocol against recorded answers, against a second opinion, and against itself.
+//! Tests the parser against results recorded from InfluxDB and an independent parser, and compares its fast
+//! and slow paths.
 
 use std::collections::BTreeMap;
 
@@ -69,12 +70,12 @@ fn parse(body: &str) -> (Collector, Option<String>) {
     parse_with(body.as_bytes(), options(""))
 }
 
-/// The recorded inputs of InfluxDB's own parser tests give the recorded points and texts.
+/// The inputs come from InfluxDB's own parser tests.
 #[test]
 #[ignore = "needs the conformance data: scripts/conformance"]
 fn recorded_inputs_give_the_recorded_points_and_errors() {
-    let folder =
-        std::env::var("TIDEMARK_CONFORMANCE").expect("TIDEMARK_CONFORMANCE names the data directory");
+    let folder = std::env::var("TIDEMARK_CONFORMANCE")
+        .expect("TIDEMARK_CONFORMANCE must be set to the data directory");
     let text = std::fs::read_to_string(format!("{folder}/line_protocol.json")).expect("line_protocol.json");
     let cases: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
     assert!(cases.len() > 100);
@@ -121,7 +122,7 @@ fn check_recorded(id: &str, precision: &str, seen: &Seen, want: &serde_json::Val
     }
     let default = Precision::from_token(precision).expect("precision").truncate(NOW);
     assert_eq!(seen.timestamp, want["time"].as_i64().unwrap_or(default), "{id}: time");
-    // The canonical text is a line of the same point, and what was sent is nearly it: tags sorted, time in ns.
+    // The canonical text (sorted tags, nanosecond timestamp) must parse to the same point.
     let canonical = text(&want["canonical"]);
     let (again, errors) = parse_with(&canonical, options(""));
     assert_eq!(errors, None, "{id}: canonical");
@@ -138,7 +139,7 @@ fn check_error(line: &str, reason: &str) {
     assert!(sink.points.is_empty(), "{line}");
 }
 
-/// Texts that clients compare or grep for.
+/// Clients match on these messages.
 #[test]
 fn errors_are_worded_as_clients_know_them() {
     check_error(",t=1 v=1", "missing measurement");
@@ -178,7 +179,8 @@ fn errors_are_worded_as_clients_know_them() {
     );
     check_error(
         "m v=9223372036854775808i",
-        "unable to parse integer 9223372036854775808: strconv.ParseInt: parsing \"9223372036854775808\": value out of range",
+        "unable to parse integer 9223372036854775808: \
+         strconv.ParseInt: parsing \"9223372036854775808\": value out of range",
     );
     check_error("m v=1 9223372036854775807", "time outside range -9223372036854775806 - 9223372036854775806");
     check_error(r"m a\\=1", r"invalid value: field-key=a\\=1");
@@ -209,7 +211,8 @@ fn unsigned_numbers_are_read_where_they_are_switched_on() {
     assert_eq!(
         errors.as_deref(),
         Some(
-            "unable to parse 'm v=18446744073709551616u': unable to parse unsigned 18446744073709551616: strconv.ParseUint: parsing \"18446744073709551616\": value out of range"
+            "unable to parse 'm v=18446744073709551616u': unable to parse unsigned 18446744073709551616: \
+             strconv.ParseUint: parsing \"18446744073709551616\": value out of range"
         )
     );
     for bad in ["m v=-1u", "m v=1.0u", "m v=1u1", "m v=1e1u"] {
@@ -367,7 +370,7 @@ fn a_body_without_end_of_errors_keeps_its_answer_bounded() {
     assert!(errors.expect("errors").len() < 2 << 20);
 }
 
-/// A paused line comes again, and nothing comes twice.
+/// Each point must be delivered exactly once.
 #[test]
 fn a_line_the_sink_paused_at_is_offered_again() {
     struct Stubborn(Vec<i64>, bool);
@@ -397,7 +400,7 @@ fn a_line_the_sink_paused_at_is_offered_again() {
     assert_eq!(pauses, 20);
 }
 
-/// Bytes that mean something stand close together, so that the rules meet.
+/// Generates bodies dense in special characters, to exercise interactions between the syntax rules.
 fn any_body() -> impl Strategy<Value = Vec<u8>> {
     let piece = prop::sample::select(vec![
         "m",
@@ -440,7 +443,7 @@ fn any_body() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(piece, 0..40).prop_map(|pieces| pieces.concat().into_bytes())
 }
 
-/// Bodies as monitoring agents send them: equal shapes again and again, with values of every width.
+/// Generates bodies like those from monitoring agents, with repeated shapes and values of all lengths.
 fn ordinary_body() -> impl Strategy<Value = Vec<u8>> {
     let number = prop_oneof![
         any::<i64>().prop_map(|n| format!("{n}i")),
@@ -481,11 +484,14 @@ proptest! {
         fuzz(&body);
     }
 
-    /// Where a usual body is broken in a few places, too.
+    /// Corrupts a few bytes of a typical body.
     #[test]
     fn the_fast_path_and_the_plain_one_agree_on_broken_bodies(
         body in ordinary_body(),
-        breaks in prop::collection::vec((any::<prop::sample::Index>(), prop::sample::select(b" ,=\\\"\n\r\t\0i.-e9tu#m".to_vec())), 1..6),
+        breaks in prop::collection::vec(
+            (any::<prop::sample::Index>(), prop::sample::select(b" ,=\\\"\n\r\t\0i.-e9tu#m".to_vec())),
+            1..6,
+        ),
     ) {
         let mut body = body.repeat(2);
         for (at, byte) in &breaks {
@@ -500,15 +506,16 @@ proptest! {
         fuzz(&body);
     }
 
-    /// What is written by `format` is read back as it was.
     #[test]
     fn formatted_points_read_back(
-        measurement in "[a-z,= ]{1,8}", key in "[a-z,= ]{1,6}", tag in "[a-z,= ]{1,6}", field in "[a-z,= ]{1,6}",
-        float in any::<f64>(), integer: i64, boolean: bool, text in ".{0,12}", timestamp in TIME_MIN..=TIME_MAX,
+        measurement in "[a-z,= ]{1,8}", key in "[a-z,= ]{1,6}", tag in "[a-z,= ]{1,6}",
+        field in "[a-z,= ]{1,6}", float in any::<f64>(), integer: i64, boolean: bool, text in ".{0,12}",
+        timestamp in TIME_MIN..=TIME_MAX,
     ) {
         prop_assume!(float.is_finite() && field != "i" && field != "b" && field != "s" && field != "time");
         prop_assume!(key != "time");
-        let series = series_key::SeriesKey::build(measurement.as_bytes(), &[(key.as_bytes(), tag.as_bytes())]);
+        let series =
+            series_key::SeriesKey::build(measurement.as_bytes(), &[(key.as_bytes(), tag.as_bytes())]);
         let values = [
             (field.as_bytes(), Value::Float(float)),
             (b"i".as_slice(), Value::Integer(integer)),
@@ -517,7 +524,7 @@ proptest! {
         ];
         let mut line = Vec::new();
         format::put_point(&mut line, &series.0, values.iter().map(|(name, value)| (*name, value)), timestamp);
-        // A leading blank would be skipped: no name may begin with one that is not escaped.
+        // Leading spaces in names must be escaped, or the parser would skip them.
         let (sink, errors) = parse_with(&line, options(""));
         prop_assert_eq!(errors, None);
         let seen = &sink.points[0];
@@ -528,7 +535,7 @@ proptest! {
         }
     }
 
-    /// Where a stricter parser accepts a line without escapes, the points are the same.
+    /// The `influxdb_line_protocol` crate is stricter, so only bodies that it accepts are compared.
     #[test]
     fn a_second_opinion_agrees_on_plain_lines(body in ordinary_body()) {
         let text = String::from_utf8(body.clone()).expect("text");
@@ -536,7 +543,7 @@ proptest! {
         let Ok(theirs) = theirs else { return Ok(()) };
         let (ours, errors) = parse_with(&body, options(""));
         if errors.is_some() {
-            return Ok(()); // timestamps at the very limits
+            return Ok(()); // A timestamp is just outside the valid range.
         }
         prop_assert_eq!(theirs.len(), ours.points.len());
         for (theirs, ours) in theirs.iter().zip(&ours.points) {
@@ -558,7 +565,7 @@ proptest! {
     }
 }
 
-/// Comparing the two readings proves nothing where the fast one does not read.
+/// The tests that compare the two paths are meaningful only if the fast path is actually used.
 #[test]
 fn ordinary_lines_take_the_fast_path() {
     let check = |line: &dyn Fn(usize) -> String, plain_lines: u64| {
@@ -567,7 +574,7 @@ fn ordinary_lines_take_the_fast_path() {
         assert_eq!(parser.step(body.as_bytes(), &mut Collector::default(), usize::MAX), Step::Done);
         assert!(parser.lines_fast() >= 1_000 - plain_lines, "{} of {}", parser.lines_fast(), line(7));
     };
-    // The first of a shape is read the plain way, and the last bytes of a body are.
+    // The first line of each shape and the last lines of the body take the slow path.
     check(&|at| format!("cpu,host=h{},region=eu user={}i,system=-{at}i {at}\n", at % 10, at % 100), 4);
     check(
         &|at| {
@@ -577,14 +584,14 @@ fn ordinary_lines_take_the_fast_path() {
     );
     check(&|at| format!("cpu,host=h{at},region=eu,zone=a,also=b,host2=c user={at}i {at}\n"), 4);
     check(&|at| format!("log,host=h{} message=\"line {at}, a=b\",ok=true,level=3i\n", at % 3), 4);
-    // Lines that take turns: in measurement, and in the fields of one series.
+    // Alternating measurements, then alternating fields within one series.
     check(&|at| format!("m{},host=a f{}={at}i,other=1i {at}\n", at % 5, at % 5), 30);
     check(&|at| format!("m,host=a f{}={at}i,other=1i {at}\n", at % 2), 10);
-    // Escapes in tags, once seen.
+    // Escaped tags take the fast path once their key is cached.
     check(&|at| format!("disk,path=C:\\ drive\\,{} used={at}i,free=1i {at}\n", at % 4), 20);
 }
 
-/// As many series as are forgotten in vain make the next bodies pass by; a sender that repeats itself is remembered again.
+/// A cache that fills up without hits is disabled, and is enabled again when series repeat.
 #[test]
 fn series_that_never_come_again_are_not_remembered() {
     let body = |start: usize, count: usize| -> String {
@@ -606,7 +613,7 @@ fn series_that_never_come_again_are_not_remembered() {
         assert!(fast >= 9_990, "{fast}");
         passed += usize::from(numbers.iter().filter(|number| **number == PASSING).count() > 9_000);
     }
-    assert!((34..40).contains(&passed), "{passed} of 40 bodies passed by");
+    assert!((34..40).contains(&passed), "{passed} of 40 bodies were uncached");
     for (repeated, backslash) in [("one", ""), ("another", "\\ ")] {
         let mut remembered = 0;
         for _ in 0..16 {
@@ -615,12 +622,12 @@ fn series_that_never_come_again_are_not_remembered() {
             scratch = kept;
             remembered += usize::from(fast >= 4_990 && !numbers.contains(&PASSING));
         }
-        assert!(remembered >= 8, "{remembered} of 16 bodies of {repeated}");
+        assert!(remembered >= 8, "{remembered} of 16 bodies were cached for {repeated}");
         scratch.tables.let_series_pass();
     }
 }
 
-/// The numbers of the series of the points.
+/// Records the series ID of each point.
 #[derive(Default)]
 struct Numbers(Vec<u32>);
 
@@ -640,8 +647,8 @@ fn a_stream_is_cut_only_where_a_line_certainly_ends() {
     assert_eq!(complete_line(b"\n"), Some(0));
     assert_eq!(complete_line(b"m s=\"a\nb"), None);
     assert_eq!(complete_line(b"m s=\"a\nb\"\n"), Some(9));
-    assert_eq!(complete_line(b"m v=1\\\n"), None, "another byte would hide the newline");
-    assert_eq!(complete_line(b"m,t=\"a v=1\n"), Some(10), "a quote in a tag quotes nothing");
+    assert_eq!(complete_line(b"m v=1\\\n"), None, "the newline is escaped if more bytes follow");
+    assert_eq!(complete_line(b"m,t=\"a v=1\n"), Some(10), "a quote in a tag is literal");
 }
 
 #[test]
