@@ -1,8 +1,11 @@
-//! Points gathered from the senders of a listener, written in batches.
+//! Collects the points that a listener receives and writes them in batches.
 //!
-//! A batch is written when it is full (`batch-size`) or when `batch-timeout` has passed since its first point, by a task of
-//! its own. At most `batch-pending` batches wait for that; beyond, whoever adds waits, which holds a TCP sender back.
-//! Nobody hears of what goes wrong, so it is counted; what is refused is kept with its sender ([`crate::write::rejects`]).
+//! A background task writes a batch when it is full (`batch-size`) or `batch-timeout` expires. At most
+//! `batch-pending` batches are queued. When the queue is full, adding a point waits, which applies
+//! backpressure to TCP senders.
+//!
+//! Senders receive no errors, so failures are counted, and rejected points are recorded with their sender in
+//! [`crate::write::rejects`].
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,29 +18,29 @@ use crate::runtime::{Priority, Runtime};
 use crate::write::refused::RefusedLine;
 use crate::write::{Backend, Consistency, Rejects, Senders, WriteError, WriteRequest, Writer};
 
-/// Bytes after which a batch is written, however few points it has.
+/// A batch is written once it reaches this size, regardless of its point count.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// How long a batch waits before it asks a full node again, and how often it asks.
+/// The retry delay and the maximum number of attempts while the node is overloaded.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
 const BUSY_TRIES_MAX: u32 = 100;
 
-/// Where batches go, and when.
+/// The write destination and batching limits of a listener.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub database: String,
-    /// Empty: the default policy.
+    /// Empty selects the default retention policy.
     pub retention_policy: String,
     pub consistency: Consistency,
-    /// Points.
+    /// The maximum number of points in a batch.
     pub batch_size: usize,
-    /// Batches that may wait to be written.
+    /// The maximum number of queued batches.
     pub batch_pending: usize,
     pub batch_timeout: Duration,
 }
 
 impl Settings {
-    /// To write points that came by `now`, ns.
+    /// Builds the write request for points received at `now`, in nanoseconds.
     pub fn request(&self, now: i64) -> WriteRequest<'_> {
         WriteRequest {
             database: &self.database,
@@ -51,7 +54,7 @@ impl Settings {
     }
 }
 
-/// Counters of one listener on one core, beside those of its protocol.
+/// Protocol-independent counters for one listener on one core.
 #[derive(Debug, Default)]
 pub struct BatchCounters {
     pub batches: Cell<u64>,
@@ -59,14 +62,14 @@ pub struct BatchCounters {
     pub points: Cell<u64>,
 }
 
-/// Points, and who sent them.
+/// Points and their senders.
 #[derive(Default)]
 struct Batch {
     points: Points,
     senders: Senders,
 }
 
-/// One listener's batches on one core.
+/// Batches the points of one listener on one core.
 pub struct Batches {
     pub settings: Settings,
     gathered: RefCell<Batch>,
@@ -80,7 +83,7 @@ pub fn add(counter: &Cell<u64>, amount: u64) {
 }
 
 impl Batches {
-    /// Starts what writes; it ends when the last handle is gone.
+    /// Spawns the writer and timer tasks. They exit after the last handle is dropped.
     pub fn start<B: Backend + 'static>(
         settings: Settings,
         writer: Rc<Writer<B>>,
@@ -108,7 +111,7 @@ impl Batches {
         batches
     }
 
-    /// Has points of a sender added, with times in ns; waits while too many batches do.
+    /// Calls `append` to add points with nanosecond timestamps. Waits while the batch queue is full.
     pub async fn add(&self, from: Peer, put: impl FnOnce(&mut Points)) {
         let is_full = {
             let Batch { points, senders } = &mut *self.gathered.borrow_mut();
@@ -121,13 +124,13 @@ impl Batches {
         }
     }
 
-    /// Has texts kept that are no points, as they were sent: their times count seconds. `now` in ns.
+    /// Records input that failed to parse, verbatim. Its timestamps are in seconds; `now` is in nanoseconds.
     pub fn refuse(&self, from: Peer, now: i64, texts: Vec<RefusedLine>) {
         let request = WriteRequest { precision: Precision::Second, ..self.settings.request(now) };
         self.rejects.note_texts(&request, texts, || Senders::one("", from));
     }
 
-    /// Has what there is written.
+    /// Queues the current batch for writing, unless it is empty.
     pub async fn hand_over(&self) {
         let gathered = self.gathered.take();
         if !gathered.points.is_empty() {
@@ -157,15 +160,15 @@ async fn write<B: Backend>(
     writer.rejects.note_points(&request, &written, points, || senders);
     let stored = match written {
         Ok(written) => written.points,
-        // Too few owners have it by now; the others get it.
+        // The consistency level was not met, but the remaining replicas will receive the write later.
         Err(WriteError::Unreached(_)) => count,
         Err(WriteError::Partial { reason, dropped, written }) => {
-            tracing::info!(reason, dropped, database, "points of a listener are not stored");
+            tracing::info!(reason, dropped, database, "dropped some points from a listener batch");
             written
         }
         Err(error) => {
             add(&counters.batches_failed, 1);
-            tracing::warn!(%error, points = count, database, "a batch of a listener is lost");
+            tracing::warn!(%error, points = count, database, "failed to write a listener batch; dropped it");
             return;
         }
     };
@@ -173,7 +176,7 @@ async fn write<B: Backend>(
     add(&counters.points, stored);
 }
 
-/// The points that were added, as lines.
+/// Formats the points as line protocol.
 #[cfg(test)]
 pub(super) fn text_of(points: &Points) -> Vec<String> {
     let mut copying = crate::write::tap::Copying::default();

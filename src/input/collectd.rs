@@ -1,15 +1,19 @@
-//! `[[collectd]]`: collectd's binary network protocol, in datagrams.
+//! The `[[collectd]]` listener, which receives collectd's binary network protocol over UDP.
 //!
-//! A datagram is a row of parts, each a kind (u16), a length (u16, itself and the kind included) and bytes. Parts name host,
-//! plugin, type and time until another part of their kind comes; a part of values makes points of what is named then:
+//! A datagram is a sequence of parts. Each has a type (u16), a length (u16, including the 4-byte header) and
+//! a body. A host, plugin, type or time part stays in effect until the next part of the same type. A values
+//! part produces points from the identifier and time currently in effect:
 //!
-//!     0 host  1 time, s  2 plugin  3 its instance  4 type  5 its instance  6 values  8 time, s/2^30
+//!     0 host   1 time (s)   2 plugin   3 plugin instance
+//!     4 type   5 type instance   6 values   8 time (2^-30 s)
 //!
-//! What follows a signature is signed, to the end; an encrypted part holds parts of its own, those behind it are plain again.
-//! Names hold within one kind of protection: what nobody has signed names no values of a user. [`protection`] has the keys.
+//! A signature covers the rest of the datagram. An encrypted part contains nested parts, and the parts after
+//! it are plaintext again. Identifiers do not cross a security boundary, so unsigned parts cannot relabel
+//! authenticated values. See [`protection`] for the keys.
 //!
-//! `types.db` names the values of a type. A point has the measurement `plugin_name` and the field `value`; where
-//! `parse-multivalue-plugin` says "join", the measurement `plugin` and a field for each value.
+//! `types.db` gives the data source names for each type. Each value becomes a point with the measurement
+//! `<plugin>_<name>` and the field `value`. If `parse-multivalue-plugin` is "join", the measurement is
+//! `<plugin>` and each value is a field.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -31,25 +35,25 @@ use crate::runtime::Runtime;
 pub mod auth_file;
 pub mod protection;
 
-/// Pause after a receive that failed, so that a broken socket does not take a core.
+/// The delay after a failed receive, so that a broken socket does not keep a core busy.
 const ERROR_WAIT: Duration = Duration::from_millis(100);
 
-/// Bytes of the points of one datagram. Names are written out for every value, so that few bytes could ask for a thousand
-/// times as many; the largest datagrams that collectd sends are points of a few hundred KiB.
+/// The maximum expanded size of one datagram's points. The identifier is repeated for every value, so a small
+/// datagram could expand a thousandfold. collectd's largest datagrams expand to a few hundred KiB.
 const POINTS_BYTES_MAX: usize = 1 << 20;
 
-/// Values of one part; no type has nearly as many.
+/// The maximum number of values in a part. Real types have far fewer.
 const VALUES_MAX: usize = 256;
 
-/// Types without names that are logged: anybody may send any number.
+/// The maximum number of unknown types to log, because a sender can invent any number of them.
 const TOLD_MAX: usize = 100;
 
-/// Names of the values of each type.
+/// The data source names of each type, from `types.db`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Types(HashMap<Text, Vec<Text>>);
 
 impl Types {
-    /// Adds what a `types.db` says: `type  name:KIND:min:max, name:KIND:min:max`.
+    /// Adds the entries of a `types.db` file: `type  name:KIND:min:max, name:KIND:min:max`.
     pub fn add(&mut self, text: &str) {
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let Some((name, sources)) = line.split_once(char::is_whitespace) else { continue };
@@ -59,18 +63,18 @@ impl Types {
         }
     }
 
-    /// The names of a type's values; none of a type nobody has named.
+    /// Returns the data source names of a type, or an empty slice if the type is unknown.
     fn names(&self, of: &[u8]) -> &[Text] {
         self.0.get(of).map_or(&[], Vec::as_slice)
     }
 }
 
-/// The name of the value at a position of `count`, where a type has too few.
+/// Returns a fallback name for value `at` of `count`, used when `types.db` lists too few names.
 fn name_by_position(at: usize, count: usize) -> Text {
     if count == 1 { b"value".to_vec() } else { at.to_string().into_bytes() }
 }
 
-/// Counters of one listener on one core.
+/// Counters for one listener on one core.
 #[derive(Debug, Default)]
 pub struct CollectdCounters {
     pub points: Cell<u64>,
@@ -80,29 +84,29 @@ pub struct CollectdCounters {
     pub points_invalid: Cell<u64>,
 }
 
-/// How a listener reads datagrams.
+/// The parsing and security settings of a listener.
 #[derive(Clone, Default)]
 pub struct Settings {
     pub types: Types,
-    /// A point has all values of a part.
+    /// If true, all values of a part become fields of a single point.
     pub joins: bool,
     pub protection: Protection,
 }
 
-/// One listener's part on one core.
+/// The per-core state of a collectd listener.
 pub struct CollectdInput {
     pub settings: RefCell<Settings>,
-    /// Has the users of the settings.
+    /// The source of the users in `settings`.
     pub auth_file: AuthFile,
     pub batches: Rc<Batches>,
     pub runtime: Runtime,
     pub counters: CollectdCounters,
-    /// Types without names for their values, of which the log knows.
+    /// Types already logged as missing from `types.db`.
     pub told_of: RefCell<Vec<Vec<u8>>>,
 }
 
 impl CollectdInput {
-    /// Receives until `stop` is done.
+    /// Receives datagrams until `stop` completes.
     pub async fn receive<S: Source>(&self, source: S, stop: impl Future<Output = ()>) {
         let receiving = async {
             let mut datagrams = Datagrams::default();
@@ -111,13 +115,13 @@ impl CollectdInput {
                     Ok(_) => {
                         for (from, datagram) in datagrams.iter() {
                             self.take(from, datagram).await;
-                            // The largest take most of a millisecond.
+                            // Yield, because the largest datagrams take almost a millisecond to process.
                             futures_lite::future::yield_now().await;
                         }
                     }
                     Err(error) => {
                         add(&self.counters.receive_errors, 1);
-                        tracing::warn!(%error, "a collectd datagram was not received");
+                        tracing::warn!(%error, "failed to receive a collectd datagram");
                         self.runtime.sleep(ERROR_WAIT).await;
                     }
                 }
@@ -147,21 +151,25 @@ impl CollectdInput {
         }
     }
 
-    /// Its values are stored all the same, but whoever mends `types.db` later begins other series.
+    /// Warns once about a type with too few source names. Its values are stored under fallback names, so
+    /// fixing `types.db` later starts new series.
     fn tell_of_unnamed(&self, kind: Text) {
         let mut told = self.told_of.borrow_mut();
         if told.len() < TOLD_MAX && !told.contains(&kind) {
             let name = String::from_utf8_lossy(&kind);
-            tracing::warn!(r#type = %name, "types.db has no names for the values of a collectd type; told once");
+            tracing::warn!(
+                r#type = %name,
+                "types.db is missing names for a collectd type; using fallback names (logged once per type)"
+            );
             told.push(kind);
         }
     }
 }
 
-/// Bytes as they came: nobody says that they are UTF-8.
+/// Raw bytes from the wire, not necessarily UTF-8.
 type Text = Vec<u8>;
 
-/// Who measured what, as the parts before a value say.
+/// A collectd identifier, set by the parts that precede a values part.
 #[derive(Clone, Default)]
 struct Names {
     host: Text,
@@ -171,7 +179,7 @@ struct Names {
     kind_instance: Text,
 }
 
-/// A point to be.
+/// A decoded point that has not been added to a batch yet.
 struct Reading {
     names: Rc<Names>,
     measurement: Text,
@@ -190,7 +198,7 @@ impl Reading {
         ]
     }
 
-    /// Bytes of the point when it is written out.
+    /// Returns the approximate size of the point as line protocol.
     fn bytes(&self) -> usize {
         let tags: usize = self.tags().iter().map(|(name, value)| name.len() + value.len() + 2).sum();
         let fields: usize = self.fields.iter().map(|(name, _)| name.len() + 10).sum();
@@ -204,23 +212,25 @@ impl Reading {
     }
 }
 
-/// What the parts so far have named.
+/// The decoding state for one datagram.
 #[derive(Default)]
 struct Reader {
     now: i64,
     names: Rc<Names>,
     time: Option<i64>,
     readings: Vec<Reading>,
-    /// Of the readings, written out.
+    /// The approximate size of `decoded` as line protocol.
     bytes: usize,
     invalid: u64,
-    /// A type with more values than it has names for.
+    /// The first type seen with more values than data source names.
     unnamed: Option<Text>,
 }
 
 impl Reader {
-    /// Reads the parts of a datagram, or what is signed or encrypted in it; `None` when something is cut, malformed or not
-    /// from whom it says, or when its points are more than [`POINTS_BYTES_MAX`]. Then nothing of the datagram is to be taken.
+    /// Decodes the parts of a datagram, or of a signed or encrypted section.
+    ///
+    /// Returns `None` if the input is truncated, malformed or fails authentication, or if its points exceed
+    /// [`POINTS_BYTES_MAX`]. The caller must then discard the whole datagram.
     fn read(&mut self, mut bytes: &[u8], settings: &Settings, level: Level) -> Option<()> {
         let asked = &settings.protection;
         while !bytes.is_empty() {
@@ -251,11 +261,11 @@ impl Reader {
                     let time = (u128::from(number(body)?) * 1_000_000_000) >> 30;
                     self.time = Some(i64::try_from(time).ok()?);
                 }
-                // Once in a datagram, so that its bytes are not signed over and over.
+                // Allow only one signature per datagram, so that its bytes are not hashed repeatedly.
                 0x0200 if level == Level::None && asked.users.is_signed(body, bytes) => {
                     return self.read_inner(bytes, settings, Level::Sign);
                 }
-                // No deeper than once.
+                // Encrypted parts cannot be nested.
                 0x0210 if level < Level::Encrypt => {
                     let parts = asked.users.decrypt(body)?;
                     self.read_inner(&parts, settings, Level::Encrypt)?;
@@ -267,7 +277,7 @@ impl Reader {
         Some(())
     }
 
-    /// Reads what is protected; nothing outside has named it, and it names nothing outside.
+    /// Decodes a signed or encrypted section with fresh state, so that identifiers do not leak in or out.
     fn read_inner(&mut self, bytes: &[u8], settings: &Settings, level: Level) -> Option<()> {
         let mut inner = Self { now: self.now, bytes: self.bytes, ..Self::default() };
         inner.read(bytes, settings, level)?;
@@ -313,7 +323,7 @@ impl Reader {
     }
 }
 
-/// Text ends with a zero byte.
+/// Parses a NUL-terminated string.
 fn text(body: &[u8]) -> Option<Text> {
     body.strip_suffix(&[0]).map(<[u8]>::to_vec)
 }
@@ -322,7 +332,7 @@ fn number(body: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(body.try_into().ok()?))
 }
 
-/// A count (u16), a byte of kind for each, then eight bytes for each.
+/// Parses a values part: a count (u16), one type byte per value, then eight bytes per value.
 fn values(body: &[u8]) -> Option<Vec<f64>> {
     let (count, rest) = body.split_first_chunk::<2>()?;
     let count = usize::from(u16::from_be_bytes(*count));
@@ -336,7 +346,7 @@ fn values(body: &[u8]) -> Option<Vec<f64>> {
     let values = kinds.iter().zip(rest.chunks_exact(8)).map(|(kind, bytes)| {
         let bytes: [u8; 8] = bytes.try_into().ok()?;
         Some(match kind {
-            // Counters, and absolute values.
+            // COUNTER and ABSOLUTE.
             0 | 3 => u64::from_be_bytes(bytes) as f64,
             1 => f64::from_le_bytes(bytes),
             2 => i64::from_be_bytes(bytes) as f64,
@@ -355,8 +365,8 @@ mod tests {
     use proptest::prelude::*;
     use ring::{digest, hmac};
 
-    // The host h, one load of 1.5, as the user alice with the password w0nderl4nd sends it: made with Python's hmac and
-    // hashlib and with `openssl enc -aes-256-ofb`, the IV being the bytes from 0 to 15.
+    // A load of 1.5 from host `h`, sent by user `alice` with password `w0nderl4nd`. Generated with Python's
+    // hmac and hashlib and `openssl enc -aes-256-ofb`, using the bytes 0 to 15 as the IV.
     const PLAIN: &str = "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f\
                          000101000000000000f83f";
     const SIGNED: &str = "02000029ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c6963\
@@ -372,13 +382,13 @@ mod tests {
         (0..hex.len()).step_by(2).map(digits).collect()
     }
 
-    /// A listener that knows alice.
+    /// Returns settings that require `level` and have the single user `alice`.
     fn asking(level: Level) -> Settings {
         let users = Users::parse(b"alice: w0nderl4nd\n").unwrap();
         Settings { protection: Protection { level, users }, ..Settings::default() }
     }
 
-    /// The points, or that the datagram is refused, and the values that were not taken.
+    /// Returns the decoded lines (`None` if the datagram is rejected) and the number of dropped values.
     fn read(datagram: &[u8], settings: &Settings) -> (Option<Vec<String>>, u64) {
         let (mut reader, mut points) = (Reader::default(), Points::default());
         let read = reader.read(datagram, settings, Level::None);
@@ -429,7 +439,7 @@ mod tests {
         let settings = Settings { types, joins, ..Settings::default() };
         let (lines, invalid) = read(&datagram(), &settings);
         assert_eq!(lines.unwrap(), want);
-        assert_eq!(invalid, 1, "not a number is no value");
+        assert_eq!(invalid, 1, "NaN should be counted as invalid");
     }
 
     #[test]
@@ -460,13 +470,13 @@ mod tests {
         assert_eq!(read(&named(100, 2_000), &Settings::default()).0.unwrap().len(), 2_000);
         let long = named(20_000, 100);
         assert_eq!(read(&long, &Settings::default()).0, None);
-        // In pieces, each of which would pass.
+        // The limit applies to the sum of all encrypted parts.
         let piece = encrypted("alice", "w0nderl4nd", &named(10_000, 60));
         assert_eq!(read(&piece, &asking(Level::None)).0.unwrap().len(), 60);
         assert_eq!(read(&piece.repeat(2), &asking(Level::None)).0, None);
         let mut reader = Reader::default();
         assert_eq!(reader.read(&long, &Settings::default(), Level::None), None);
-        assert!(reader.bytes <= POINTS_BYTES_MAX + 21_000, "no more is made than that");
+        assert!(reader.bytes <= POINTS_BYTES_MAX + 21_000, "decoding should stop at the limit");
     }
 
     #[test]
@@ -485,7 +495,7 @@ mod tests {
         assert_eq!(
             signed("alice", "w0nderl4nd", &bytes(PLAIN)),
             bytes(SIGNED),
-            "what tests sign is what others sign"
+            "the test signer should match the reference datagram"
         );
     }
 
@@ -493,7 +503,8 @@ mod tests {
     fn with_a_byte_changed_it_is_refused() {
         let settings = asking(Level::None);
         for good in [bytes(SIGNED), bytes(ENCRYPTED)] {
-            // But for the kind: one that is not known is skipped, and what is signed behind it then is plain.
+            // Leave the part type intact. An unknown part is skipped, and the signed data then reads as
+            // plaintext.
             for at in 2..good.len() {
                 for bit in 0..8 {
                     let mut changed = good.clone();
@@ -502,7 +513,7 @@ mod tests {
                 }
             }
             for length in 1..good.len() {
-                assert_eq!(read(&good[..length], &settings).0, None, "cut to {length}");
+                assert_eq!(read(&good[..length], &settings).0, None, "truncated to {length}");
             }
         }
     }
@@ -518,7 +529,7 @@ mod tests {
             }
         }
         for datagram in [SIGNED, ENCRYPTED] {
-            assert_eq!(read(&bytes(datagram), &Settings::default()), (None, 0), "nobody is known");
+            assert_eq!(read(&bytes(datagram), &Settings::default()), (None, 0), "no users are configured");
         }
     }
 
@@ -546,7 +557,11 @@ mod tests {
             assert_eq!((lines.unwrap().len(), dropped), (2, 1), "{level:?}");
         }
         let inside = signed("alice", "w0nderl4nd", &datagram);
-        assert_eq!(read(&inside, &asking(Level::Sign)).0.unwrap().len(), 3, "all of it is signed");
+        assert_eq!(
+            read(&inside, &asking(Level::Sign)).0.unwrap().len(),
+            3,
+            "the signature covers every part"
+        );
         assert_eq!(read(&inside, &asking(Level::Encrypt)).0.unwrap().len(), 2);
     }
 
@@ -574,7 +589,7 @@ mod tests {
         assert_eq!(
             read(&encrypt(&[]), &asking(Level::Encrypt)),
             (Some(vec![]), 0),
-            "nothing, well encrypted"
+            "an empty encrypted part is valid"
         );
     }
 
@@ -584,7 +599,7 @@ mod tests {
             bytes in proptest::collection::vec(any::<u8>(), 0..400), framing in 0..6, cut in 0usize..500,
         ) {
             let (user, password) = ("alice", "w0nderl4nd");
-            // As they are, as what a known user protects, and as what only claims to be that.
+            // Cover raw bytes, validly signed or encrypted bytes, and forged security parts.
             let mut datagram = match framing {
                 0 => bytes,
                 1 => signed(user, password, &bytes),

@@ -1,7 +1,8 @@
-//! `[[graphite]]`: `path value [timestamp]` lines over TCP, or in datagrams over UDP.
+//! The `[[graphite]]` listener, which receives `path value [timestamp]` lines over TCP or UDP.
 //!
-//! A path becomes measurement, field and tags by the templates of the section; the value is a float, the timestamp counts
-//! seconds, with a fraction if need be; -1, or none, is now. Bad lines are counted and kept, the stream goes on.
+//! The configured templates map each path to a measurement, a field and tags. The value is a float. The
+//! timestamp is in seconds and may have a fraction; if it is -1 or missing, the current time is used. Invalid
+//! lines are counted and recorded, and do not close the connection.
 
 pub mod template;
 
@@ -23,16 +24,16 @@ use crate::runtime::Runtime;
 use crate::write::refused::RefusedLine;
 use template::{Named, Templates};
 
-/// A line longer than this ends its connection: a stream has no other bound.
+/// A longer line closes the connection, to bound memory use.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes asked of the socket at once.
+/// The size of one socket read.
 const READ_BYTES: usize = 64 << 10;
 
-/// Pause after a receive that failed, so that a broken socket does not take a core.
+/// The delay after a failed receive, so that a broken socket does not keep a core busy.
 const ERROR_WAIT: Duration = Duration::from_millis(100);
 
-/// Counters of one listener on one core.
+/// Counters for one listener on one core.
 #[derive(Debug, Default)]
 pub struct GraphiteCounters {
     pub points: Cell<u64>,
@@ -43,7 +44,7 @@ pub struct GraphiteCounters {
     pub connections_open_now: Cell<u64>,
 }
 
-/// One listener's part on one core.
+/// The per-core state of a Graphite listener.
 pub struct GraphiteInput {
     pub templates: Templates,
     pub batches: Rc<Batches>,
@@ -51,18 +52,18 @@ pub struct GraphiteInput {
     pub counters: GraphiteCounters,
 }
 
-/// What became of a line.
+/// The result of parsing a line.
 #[derive(Debug)]
 enum Line {
-    /// With its time in ns.
+    /// The parsed path, the value and the timestamp in nanoseconds.
     Point(Named, f64, i64),
-    /// The value is no number that can be kept.
+    /// The value is NaN or infinite and cannot be stored.
     NotFinite,
     Bad(String),
 }
 
 impl GraphiteInput {
-    /// Serves one connection to its end.
+    /// Serves a connection until it closes.
     pub async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
         add(&self.counters.connections, 1);
         add(&self.counters.connections_open_now, 1);
@@ -85,12 +86,12 @@ impl GraphiteInput {
             self.lines(from, &bytes[..whole]).await;
             bytes.drain(..whole);
             if bytes.len() > LINE_BYTES_MAX {
-                return Err(io::Error::other("a line without end"));
+                return Err(io::Error::other("graphite line exceeds the maximum length"));
             }
         }
     }
 
-    /// Receives datagrams until `stop` is done.
+    /// Receives datagrams until `stop` completes.
     pub async fn receive<S: Source>(&self, source: S, stop: impl Future<Output = ()>) {
         let receiving = async {
             let mut datagrams = Datagrams::default();
@@ -102,7 +103,7 @@ impl GraphiteInput {
                         }
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "a graphite datagram was not received");
+                        tracing::warn!(%error, "failed to receive a graphite datagram");
                         self.runtime.sleep(ERROR_WAIT).await;
                     }
                 }
@@ -116,7 +117,7 @@ impl GraphiteInput {
         add(&self.counters.bytes, bytes.len() as u64);
         let mut refused = Vec::new();
         for line in bytes.split(|byte| *byte == b'\n') {
-            // Files that were put together have it in the middle, and no path begins with it.
+            // Concatenated files can have a byte-order mark on any line. No valid path starts with one.
             let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line).trim_ascii();
             if line.is_empty() {
                 continue;
@@ -129,7 +130,7 @@ impl GraphiteInput {
                 Line::NotFinite => add(&self.counters.points_nan, 1),
                 Line::Bad(error) => {
                     add(&self.counters.points_bad, 1);
-                    tracing::debug!(error, "a graphite line is no point");
+                    tracing::debug!(error, "failed to parse a graphite line");
                     refused.push(RefusedLine::new(0, line, error));
                 }
             }
@@ -138,7 +139,7 @@ impl GraphiteInput {
     }
 }
 
-/// `path value [timestamp]`; `now` in ns.
+/// Parses `path value [timestamp]`. `now` is in nanoseconds.
 fn read_line(templates: &Templates, line: &[u8], now: i64) -> Line {
     let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
     let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
@@ -160,10 +161,10 @@ fn read_line(templates: &Templates, line: &[u8], now: i64) -> Line {
     }
     let timestamp = match time.map(number) {
         None | Some(Some(-1.0)) => now,
-        // Far beyond any time that can be kept, and far from the limits of the sums below.
+        // This bound is far outside the storable range, and keeps the arithmetic below from overflowing.
         Some(Some(seconds)) if seconds.abs() > 1e12 => return Line::Bad("timestamp out of range".to_owned()),
         Some(Some(seconds)) if seconds.is_finite() => {
-            // Whole seconds stay exact.
+            // Convert the integer part separately so that it stays exact.
             let nanoseconds = seconds.trunc() as i128 * 1_000_000_000 + (seconds.fract() * 1e9) as i128;
             match i64::try_from(nanoseconds) {
                 Ok(time) if (TIME_MIN..=TIME_MAX).contains(&time) => time,
@@ -172,7 +173,7 @@ fn read_line(templates: &Templates, line: &[u8], now: i64) -> Line {
         }
         _ => {
             let time = text(time.unwrap_or_default());
-            return Line::Bad(format!("field \"{}\" time: {time:?} is no time", text(path)));
+            return Line::Bad(format!("field \"{}\" time: invalid timestamp {time:?}", text(path)));
         }
     };
     Line::Point(templates.apply(path), value, timestamp)

@@ -1,4 +1,4 @@
-//! The last line to a sender who is not heard any more.
+//! Sends a final error message to a client before its connection is closed.
 
 use std::io;
 use std::time::Duration;
@@ -8,13 +8,15 @@ use tidemark_net::socket::BoxStream;
 
 use crate::runtime::Runtime;
 
-/// What still comes is dropped for so long: a socket that is closed with bytes unread takes its last ones back.
+/// How long to keep discarding input. Closing a socket with unread data resets the connection, which can
+/// discard the error message.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
-/// Bytes dropped at once.
+/// The size of one discarding read.
 const READ_BYTES: usize = 16 << 10;
 
-/// Sends a text, says that nothing follows, and stays until the sender can have read it.
+/// Sends `text`, shuts down the write half, and discards input until the client closes or [`LINGER_MAX`]
+/// elapses.
 pub async fn say(stream: &mut BoxStream, text: &str, runtime: &Runtime) -> io::Result<()> {
     stream.write_all(text.as_bytes()).await?;
     stream.close().await?;

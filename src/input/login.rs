@@ -1,7 +1,8 @@
-//! Who sends lines over TCP, where clients have to say who they are.
+//! Authentication for line protocol over TCP.
 //!
-//! The first line of a connection is `# auth user:password`. It is a comment of line protocol, so that a sender may say it
-//! to any server. Nothing is answered when all is well; else the error, and the connection ends.
+//! The first line of a connection must be `# auth user:password`. Because that is a line protocol comment, a
+//! client can send it to any server. On success the server sends nothing. On failure it sends the error and
+//! closes the connection.
 
 use std::io;
 use std::rc::Rc;
@@ -14,16 +15,16 @@ use super::last_word;
 use crate::line_protocol::BYTE_ORDER_MARK;
 use crate::runtime::{LocalFuture, Runtime};
 
-/// Whether this user with this password may write here; the error is for the client.
+/// Checks that a user and password are authorized to write. The error is sent to the client.
 pub type Check = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
 
-/// The first line may not be longer.
+/// The maximum length of the first line.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-/// Who has not said who they are by then is not heard.
+/// A client that has not sent its credentials within this time is disconnected.
 const LOGIN_MAX: Duration = Duration::from_secs(10);
 
-/// Reads the first line and checks it; the user, and the bytes that came behind it.
+/// Reads the first line and authenticates it. Returns the user name and any bytes read past that line.
 pub async fn login(
     stream: &mut BoxStream,
     check: &Check,
@@ -52,7 +53,7 @@ async fn first_line(stream: &mut BoxStream) -> io::Result<(Vec<u8>, Vec<u8>)> {
             return Ok((bytes, rest));
         }
         if bytes.len() > LINE_BYTES_MAX {
-            // Whatever it is, it is no login.
+            // Too long for a login. Returning an empty line makes authentication fail.
             return Ok((Vec::new(), Vec::new()));
         }
         match stream.read(&mut chunk).await? {
@@ -62,7 +63,7 @@ async fn first_line(stream: &mut BoxStream) -> io::Result<(Vec<u8>, Vec<u8>)> {
     }
 }
 
-/// `# auth user:password`.
+/// Parses `# auth user:password`.
 fn credentials(line: &[u8]) -> Option<(String, String)> {
     let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
     let text = std::str::from_utf8(line).ok()?.trim_end_matches(['\r', '\n']);

@@ -1,4 +1,4 @@
-//! Listeners that end in the write path, one protocol each.
+//! Listeners that feed the write path, one module per protocol.
 
 pub mod batch;
 pub mod collectd;

@@ -1,8 +1,9 @@
-//! `[[opentsdb]]`: `put` lines, as over telnet, and HTTP's `/api/put`, on one port.
+//! The `[[opentsdb]]` listener, which serves telnet-style `put` lines and HTTP `/api/put` on one port.
 //!
-//! The first bytes of a connection tell which it is. Timestamps are seconds of 10 digits or milliseconds of 13; the value
-//! becomes the float field `value`. Bad lines are counted and kept, and logged if `log-point-errors` says so. Nobody hears what
-//! becomes of a line; [`put`] answers when its points are durable.
+//! The first bytes of a connection select the protocol. Timestamps are in seconds (10 digits) or milliseconds
+//! (13 digits), and the value is stored in the float field `value`. Invalid lines are counted and recorded,
+//! and also logged if `log-point-errors` is set. Telnet lines are not acknowledged; [`put`] responds once its
+//! points are durable.
 
 mod put;
 
@@ -25,13 +26,13 @@ use crate::runtime::Runtime;
 use crate::write::refused::RefusedLine;
 use crate::write::{Backend, Writer};
 
-/// A line longer than this ends its connection: a stream has no other bound.
+/// A longer line closes the connection, to bound memory use.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes asked of the socket at once.
+/// The size of one socket read.
 const READ_BYTES: usize = 16 << 10;
 
-/// Counters of one listener on one core.
+/// Counters for one listener on one core.
 #[derive(Debug, Default)]
 pub struct OpenTsdbCounters {
     pub http_connections: Cell<u64>,
@@ -47,7 +48,7 @@ pub struct OpenTsdbCounters {
     pub points_invalid: Cell<u64>,
 }
 
-/// One listener's part on one core.
+/// The per-core state of an OpenTSDB listener.
 pub struct OpenTsdbInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
@@ -58,17 +59,17 @@ pub struct OpenTsdbInput<B> {
     pub counters: OpenTsdbCounters,
 }
 
-/// One point, as `put` and `/api/put` have it.
+/// A data point from a `put` line or `/api/put`.
 #[derive(Debug)]
 struct Put {
-    /// Bytes as they came: nobody says that they are UTF-8.
+    /// Raw bytes, not necessarily UTF-8.
     metric: Vec<u8>,
     timestamp: i64,
     value: f64,
     tags: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Why a line is no point.
+/// The reason that a `put` line is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bad {
     Line,
@@ -79,15 +80,15 @@ enum Bad {
 impl fmt::Display for Bad {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Line => "expected put, metric, timestamp, value and tags",
-            Self::Time => "the timestamp has neither 10 digits nor 13",
-            Self::Float => "the value is no number",
+            Self::Line => "expected `put <metric> <timestamp> <value> [tags]`",
+            Self::Time => "the timestamp must have 10 or 13 digits",
+            Self::Float => "the value is not a number",
         })
     }
 }
 
 impl<B: Backend + 'static> OpenTsdbInput<B> {
-    /// Serves one connection to its end.
+    /// Serves a connection until it closes.
     pub async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
         let mut first = vec![0; READ_BYTES];
         let count = stream.read(&mut first).await?;
@@ -121,7 +122,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             }
             if bytes.len() > LINE_BYTES_MAX {
                 add(&self.counters.telnet_read_errors, 1);
-                return Err(io::Error::other("a line without end"));
+                return Err(io::Error::other("opentsdb line exceeds the maximum length"));
             }
             let count = stream.read(&mut chunk).await?;
             if count == 0 {
@@ -132,7 +133,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         }
     }
 
-    /// One line; what is answered to it.
+    /// Handles one telnet line and returns the response, if any.
     async fn line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
         add(&self.counters.telnet_bytes, line.len() as u64);
         let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
@@ -160,7 +161,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                         self.batches.refuse(from, self.runtime.wall_ns(), vec![refused]);
                         if self.log_errors {
                             let line = String::from_utf8_lossy(line);
-                            tracing::info!(line = %line.trim(), what = ?bad, "an opentsdb line is no point");
+                            tracing::info!(line = %line.trim(), reason = ?bad, "invalid opentsdb line");
                         }
                     }
                 }
@@ -191,7 +192,7 @@ fn is_http(first: &[u8]) -> bool {
         .any(|method| first.starts_with(method))
 }
 
-/// The point of a line, and how many of its tags were none.
+/// Parses a `put` line. Also returns the number of malformed tags, which are skipped.
 fn read_put(words: &[&[u8]]) -> (Result<Put, Bad>, u64) {
     let [b"put", metric, time, value, tags @ ..] = words else { return (Err(Bad::Line), 0) };
     if !matches!(time.len(), 10 | 13) {
@@ -205,7 +206,7 @@ fn read_put(words: &[&[u8]]) -> (Result<Put, Bad>, u64) {
     for tag in tags {
         match memchr::memchr(b'=', tag).map(|at| (&tag[..at], &tag[at + 1..])) {
             Some((key, value)) if !key.is_empty() && !value.is_empty() => {
-                // Of equal keys the last one counts.
+                // The last duplicate key wins.
                 put.tags.retain(|(known, _)| known != key);
                 put.tags.push((key.to_vec(), value.to_vec()));
             }
@@ -217,7 +218,7 @@ fn read_put(words: &[&[u8]]) -> (Result<Put, Bad>, u64) {
 
 impl Put {
     fn add_to(&self, points: &mut Points) {
-        // Seconds end long before milliseconds of any use begin.
+        // Realistic timestamps in seconds are far below this value, and those in milliseconds far above it.
         const SECONDS_MAX: i64 = 10_000_000_000;
         let unit = if self.timestamp < SECONDS_MAX { 1_000_000_000 } else { 1_000_000 };
         let tags = self.tags.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));

@@ -1,14 +1,15 @@
-//! `[[tcp]]`: line protocol over TCP, a stream of lines.
+//! The `[[tcp]]` listener, which receives a stream of line protocol.
 //!
-//! * Lines are written in batches of `batch-size`, or as many as came within `batch-timeout`. While one is being written
-//!   nothing is read: the socket holds the sender back.
-//! * A bad line is answered by one line of text, the error, and the stream goes on.
-//! * An empty line asks for an acknowledgement. Once every line before it is durable the answer is `ok <lines>`: the
-//!   lines of the connection since the last one.
-//! * A node without room makes the stream wait. What waiting cannot mend (no database, a failed disk) is answered by
-//!   its error, and ends the connection; lines since the last `ok` may not be there.
-//! * What is refused is kept, too, for whoever looks after the server: see [`crate::write::rejects`].
-//! * Where HTTP clients have to say who they are, senders have to as well: see [`login`].
+//! - Lines are written when `batch-size` of them have arrived or `batch-timeout` expires. The socket is not
+//!   read during a write, which applies backpressure to the sender.
+//! - An invalid line gets a one-line error response, and the stream continues.
+//! - An empty line requests an acknowledgment. Once all earlier lines are durable, the server responds with
+//!   `ok <lines>`, the number of lines since the previous acknowledgment.
+//! - If the node is overloaded, the stream waits. Any other write error, such as a missing database or a
+//!   failed disk, is sent to the client and closes the connection. Lines after the last `ok` may then be
+//!   lost.
+//! - Rejected lines are also recorded for the operator in [`crate::write::rejects`].
+//! - If HTTP authentication is enabled, TCP clients must authenticate too. See [`login`].
 
 use std::io;
 use std::rc::Rc;
@@ -22,41 +23,41 @@ use crate::line_protocol::{Precision, complete_line};
 use crate::runtime::Runtime;
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
-/// A line longer than this ends its connection: a stream has no other bound.
+/// A longer line closes the connection, to bound memory use.
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// Bytes after which a batch is written, however few lines it has.
+/// A batch is written once it reaches this size, regardless of its line count.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Bytes asked of the socket at once.
+/// The size of one socket read.
 const READ_BYTES: usize = 128 << 10;
-/// How long a stream waits before it asks a full node again.
+/// The retry delay while the node is overloaded.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
-/// Text of errors sent back after one batch; a sender of nonsense does not get all of it back.
+/// The maximum size of the error text sent back for one batch.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
-/// One `[[tcp]]` section.
+/// The settings of one `[[tcp]]` section.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub database: String,
-    /// Empty: the default policy.
+    /// Empty selects the default retention policy.
     pub retention_policy: String,
     pub precision: Precision,
-    /// Lines.
+    /// The maximum number of lines in a batch.
     pub batch_size: usize,
     pub batch_timeout: Duration,
     pub unsigned: bool,
     pub validate_keys: bool,
 }
 
-/// One listener's part on one core.
+/// The per-core state of a TCP listener.
 pub struct TcpInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub settings: Settings,
-    /// Asks who sends, where that matters.
+    /// Set if clients must authenticate.
     pub login: Option<login::Check>,
 }
 
-/// What a connection did, for its last log line.
+/// The totals of a connection, logged when it closes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Served {
     pub lines: u64,
@@ -65,28 +66,28 @@ pub struct Served {
     pub lines_bad: u64,
 }
 
-/// Bytes that came and are not written yet.
+/// Received bytes that have not been written yet.
 #[derive(Default)]
 struct Incoming {
-    /// Who sends them; empty where nobody has to say so.
+    /// The authenticated user, or empty if authentication is disabled.
     user: String,
     bytes: Vec<u8>,
-    /// Up to here whole lines stand, none of them empty.
+    /// The length of the prefix of `bytes` that consists of complete, non-empty lines.
     whole: usize,
-    /// As many.
+    /// The number of lines in that prefix.
     lines: usize,
 }
 
-/// What the bytes at hand ask for.
+/// The next action for a connection, given its buffered bytes.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
-    /// More of them.
+    /// Read more bytes.
     Read,
-    /// A batch is full.
+    /// Write the batch, which is full.
     Write,
-    /// An empty line.
+    /// Respond to an empty line.
     Acknowledge,
-    /// A line without end.
+    /// Close the connection, because a line exceeds [`LINE_BYTES_MAX`].
     TooLong,
 }
 
@@ -108,20 +109,20 @@ impl Incoming {
         }
     }
 
-    /// The whole lines were written, or refused.
+    /// Removes the complete lines after they were written or rejected.
     fn written(&mut self) {
         self.bytes.drain(..self.whole);
         self.whole = 0;
         self.lines = 0;
     }
 
-    /// The empty line at the front was answered.
+    /// Removes the leading empty line after it was acknowledged.
     fn acknowledged(&mut self) {
         let end = memchr::memchr(b'\n', &self.bytes).map_or(self.bytes.len(), |end| end + 1);
         self.bytes.drain(..end);
     }
 
-    /// The sender is done: what is left is a line too.
+    /// Treats any remaining bytes as a final line, at the end of the stream.
     fn close(&mut self) {
         if self.whole < self.bytes.len() {
             self.whole = self.bytes.len();
@@ -131,7 +132,7 @@ impl Incoming {
 }
 
 impl<B: Backend> TcpInput<B> {
-    /// Serves one connection to its end.
+    /// Serves a connection until it closes.
     pub async fn serve(&self, mut stream: BoxStream) -> io::Result<Served> {
         let mut served = Served::default();
         let mut incoming = Incoming::default();
@@ -159,7 +160,8 @@ impl<B: Backend> TcpInput<B> {
                             incoming.bytes.extend_from_slice(&chunk[..count]);
                         }
                         Some(Err(error)) => {
-                            // The complete lines count. An unfinished one may have been cut anywhere.
+                            // Write the complete lines, but drop a partial one because it may be truncated
+                            // anywhere.
                             self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
                             return Err(error);
                         }
@@ -190,13 +192,13 @@ impl<B: Backend> TcpInput<B> {
         Ok(served)
     }
 
-    /// How long the lines at hand may still wait for company; `None` when there are none.
+    /// Returns the time left until the batch timeout, or `None` if no complete lines are buffered.
     fn wait(&self, incoming: &Incoming, oldest_ms: u64) -> Option<Duration> {
         let waited = Duration::from_millis(self.runtime.monotonic_ms().saturating_sub(oldest_ms));
         (incoming.lines > 0).then(|| self.settings.batch_timeout.saturating_sub(waited))
     }
 
-    /// Writes the whole lines at hand and sends their errors back.
+    /// Writes the buffered complete lines and sends any errors to the client.
     async fn write(
         &self,
         incoming: &mut Incoming,
@@ -253,10 +255,10 @@ impl<B: Backend> TcpInput<B> {
     }
 }
 
-/// The error's text, cut to a bounded number of whole lines.
+/// Formats an error with one line per failure, truncated at a line boundary to [`ERROR_BYTES_MAX`].
 fn one_line_each(error: &WriteError) -> String {
     let mut text = match error {
-        // Bad lines only: each has a line of its own, without the words around them.
+        // There were only parse errors. Send them without the "partial write" wrapper.
         WriteError::Partial { reason, dropped: 0, .. } => reason.clone(),
         error => error.to_string(),
     };
@@ -347,7 +349,7 @@ mod tests {
 
         async fn line(client: &mut BufReader<Pipe>) -> String {
             let mut text = String::new();
-            client.read_line(&mut text).await.expect("an answer");
+            client.read_line(&mut text).await.expect("a response");
             text
         }
 
@@ -398,7 +400,7 @@ mod tests {
                     runtime.sleep(Duration::from_millis(500)).await;
                     assert_eq!(rows(&writer).len(), 0);
                     runtime.sleep(Duration::from_millis(700)).await;
-                    assert_eq!(rows(&writer).len(), 1, "the line that has no end yet waits");
+                    assert_eq!(rows(&writer).len(), 1, "the unterminated line should stay buffered");
                     client.close().await.expect("closed");
                 };
                 zip(input.serve(Box::new(server)), talk).await.0.expect("served");

@@ -1,9 +1,11 @@
-//! `[[udp]]`: line protocol in datagrams.
+//! The `[[udp]]` listener, which receives line protocol in datagrams.
 //!
-//! Nobody hears of what goes wrong here, so it is counted: datagrams the kernel dropped, lines that are no points,
-//! points that found no room. Refused lines are kept with their senders ([`crate::write::rejects`]). A wake-up takes all
-//! datagrams queued; their lines are gathered to `batch-size`, or for `batch-timeout`, and written by a second task, so that
-//! the socket is emptied meanwhile. At most `batch-pending` batches wait for it; what comes beyond is dropped.
+//! Each wakeup reads all queued datagrams. Their lines are batched up to `batch-size` or `batch-timeout` and
+//! written by a second task, so the socket is still drained during a write. At most `batch-pending` batches
+//! are queued; further batches are dropped.
+//!
+//! Senders receive no errors, so the listener counts kernel drops, invalid lines and lines dropped under
+//! overload. Rejected lines are recorded with their senders in [`crate::write::rejects`].
 
 use std::cell::Cell;
 use std::future::Future;
@@ -20,36 +22,36 @@ use crate::line_protocol::{BYTE_ORDER_MARK, Precision, complete_line};
 use crate::runtime::{Priority, Runtime};
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
-/// Bytes after which a batch is written, however few lines it has.
+/// A batch is written once it reaches this size, regardless of its line count.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Nanoseconds, about, that a byte of a datagram takes until its lines are counted.
+/// The approximate CPU time to scan one byte for line ends, in nanoseconds.
 const SCANNED_BYTE_NS: u64 = 1;
-/// Pause after a receive that failed, so that a broken socket does not take a core.
+/// The delay after a failed receive, so that a broken socket does not keep a core busy.
 const ERROR_WAIT: Duration = Duration::from_millis(100);
-/// How long a batch waits before it asks a full node again, and how often it asks.
+/// The retry delay and the maximum number of attempts while the node is overloaded.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
 const BUSY_TRIES_MAX: u32 = 100;
 
-/// One `[[udp]]` section.
+/// The settings of one `[[udp]]` section.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub database: String,
-    /// Empty: the default policy.
+    /// Empty selects the default retention policy.
     pub retention_policy: String,
     pub precision: Precision,
-    /// Lines.
+    /// The maximum number of lines in a batch.
     pub batch_size: usize,
-    /// Batches that may wait to be written.
+    /// The maximum number of queued batches.
     pub batch_pending: usize,
     pub batch_timeout: Duration,
     pub unsigned: bool,
     pub validate_keys: bool,
 }
 
-/// Where datagrams come from: the socket, or a test.
+/// A source of datagrams: a UDP socket or a test double.
 pub trait Source {
-    /// Waits for datagrams and takes all that are queued.
+    /// Waits for a datagram, then reads all that are queued.
     async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize>;
 }
 
@@ -59,18 +61,18 @@ impl Source for tidemark_net::socket::uring::UdpSocket {
     }
 }
 
-/// Counters of one listener on one core.
+/// Counters for one listener on one core.
 #[derive(Debug, Default)]
 pub struct UdpCounters {
     pub datagrams: Cell<u64>,
     pub bytes: Cell<u64>,
     pub lines: Cell<u64>,
     pub points_written: Cell<u64>,
-    /// Lines that are no points, and points that may not be stored.
+    /// Lines that failed to parse, plus points that were rejected.
     pub points_failed: Cell<u64>,
-    /// Lines dropped because too many batches waited.
+    /// Lines dropped because the batch queue was full or the node stayed overloaded.
     pub lines_dropped: Cell<u64>,
-    /// Datagrams the kernel dropped for want of room in the socket's buffer.
+    /// Datagrams that the kernel dropped because the socket buffer was full.
     pub kernel_drops: Cell<u64>,
     pub receive_errors: Cell<u64>,
 }
@@ -79,7 +81,7 @@ fn add(counter: &Cell<u64>, amount: u64) {
     counter.set(counter.get().wrapping_add(amount));
 }
 
-/// Lines gathered from datagrams.
+/// A batch of lines collected from datagrams.
 #[derive(Default)]
 struct Gathered {
     bytes: Vec<u8>,
@@ -88,8 +90,8 @@ struct Gathered {
 }
 
 impl Gathered {
-    /// Adds the lines of a datagram; `false`, and nothing added, when its last line has no end (an open quote), which
-    /// would swallow the next datagram, or when it is no UTF-8, which its first bytes tell.
+    /// Appends the lines of a datagram. Returns false and appends nothing if the datagram is UTF-16, or if
+    /// its last line has an unclosed quote that would swallow the next datagram.
     fn add(&mut self, from: Peer, datagram: &[u8]) -> bool {
         if utf16(datagram).is_some() {
             return false;
@@ -118,7 +120,7 @@ impl Gathered {
     }
 }
 
-/// One listener's part on one core.
+/// The per-core state of a UDP listener.
 pub struct UdpInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
@@ -127,7 +129,7 @@ pub struct UdpInput<B> {
 }
 
 impl<B: Backend + 'static> UdpInput<B> {
-    /// Receives until `stop` is done; then what was gathered is written.
+    /// Receives datagrams until `stop` completes, then waits for the queued batches to be written.
     pub async fn run<S: Source>(self: Rc<Self>, source: S, stop: impl Future<Output = ()>) {
         let (batches, waiting) = flume::bounded::<Gathered>(self.settings.batch_pending.max(1));
         let writer = Rc::clone(&self);
@@ -186,7 +188,8 @@ impl<B: Backend + 'static> UdpInput<B> {
         add(&self.counters.datagrams, 1);
         add(&self.counters.bytes, datagram.len() as u64);
         if !gathered.add(from, datagram) {
-            // On its own it harms nobody; its whole lines are stored, the last is a bad one.
+            // Write this datagram as its own batch, so that it cannot affect others. Its complete lines are
+            // stored, and the last one is rejected.
             let senders = Senders::one("", from);
             let mut alone = Gathered { bytes: datagram.to_vec(), lines: 1, senders };
             self.hand_over(&mut alone, batches);
@@ -228,11 +231,11 @@ impl<B: Backend + 'static> UdpInput<B> {
                 Err(WriteError::Partial { reason, dropped, written }) => {
                     add(&self.counters.points_written, written);
                     add(&self.counters.points_failed, lines.saturating_sub(written).max(dropped));
-                    tracing::info!(%reason, dropped, "udp lines not stored");
+                    tracing::info!(%reason, dropped, "dropped some points from a udp batch");
                 }
                 Err(error) => {
                     add(&self.counters.points_failed, lines);
-                    tracing::info!(%error, lines, "udp lines not stored");
+                    tracing::info!(%error, lines, "failed to write a udp batch; its lines were dropped");
                 }
             }
             return;

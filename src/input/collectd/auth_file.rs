@@ -1,4 +1,4 @@
-//! The `auth-file` of a listener while it runs: read again when it has changed, as collectd's own servers do.
+//! Reloads a listener's `auth-file` when it changes, as collectd does.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, SystemTime};
@@ -6,19 +6,20 @@ use std::time::{Duration, SystemTime};
 use super::protection::Users;
 use crate::runtime::Runtime;
 
-/// Between two looks at the file.
+/// The minimum interval between checks of the file.
 const LOOKS_NS: u64 = 1_000_000_000;
 
-/// That thread may have passwords to check: datagrams do not wait for all of them, the next look finds the change.
+/// How long datagrams wait for a check. The offload thread may be busy verifying passwords; after a timeout,
+/// the next check picks up the change.
 const WAIT: Duration = Duration::from_millis(100);
 
-/// When a file was changed, and its length; `None`: it cannot be looked at.
+/// A file's modification time and length, or `None` if its metadata is unavailable.
 type Stamp = Option<(SystemTime, u64)>;
 
-/// See the head of this file. One per listener and core; a core looks only when datagrams come.
+/// Watches the auth file for one listener on one core. Checks happen only when datagrams arrive.
 pub struct AuthFile {
     path: String,
-    /// Of what was read last; the first look reads it in any case.
+    /// The stamp at the last read. `None` before the first check, which always reads the file.
     seen: RefCell<Option<Stamp>>,
     next_look_ns: Cell<u64>,
 }
@@ -28,8 +29,10 @@ impl AuthFile {
         Self { path: path.to_owned(), seen: RefCell::default(), next_look_ns: Cell::default() }
     }
 
-    /// The users that may send from now on, when the file has changed: none, and a line in the log, when it cannot be read
-    /// or names none. Asks the file once a second at most, by the thread that may wait for it.
+    /// Returns the new set of users if the file has changed.
+    ///
+    /// If the file is unreadable or invalid, logs a warning and returns an empty set. Checks at most once per
+    /// second, on the offload thread.
     pub async fn changed(&self, runtime: &Runtime) -> Option<Users> {
         let now = runtime.monotonic_ns();
         if now < self.next_look_ns.get() {
@@ -45,16 +48,20 @@ impl AuthFile {
         let (stamp, users) = futures_lite::future::or(looking, waiting).await??;
         *self.seen.borrow_mut() = Some(stamp);
         Some(users.unwrap_or_else(|error| {
-            // Where there never was a file, nobody expected one.
+            // Do not warn if the file has never existed, because it is optional.
             if stamp.is_some() || seen.is_some() {
-                tracing::warn!(file = self.path, error, "signed and encrypted collectd data is not taken");
+                tracing::warn!(
+                    file = self.path,
+                    error,
+                    "failed to load the collectd auth file; signed and encrypted data will be rejected"
+                );
             }
             Users::default()
         }))
     }
 }
 
-/// What the file says, unless it is the one that was seen.
+/// Reads and parses the file, unless its stamp equals `last_stamp`.
 fn look(path: &str, seen: Option<Stamp>) -> Option<(Stamp, Result<Users, String>)> {
     let stamp_of = |meta: std::fs::Metadata| Some((meta.modified().ok()?, meta.len()));
     let stamp = std::fs::metadata(path).ok().and_then(stamp_of);
@@ -75,7 +82,7 @@ mod tests {
         let path = folder.path().join("users").display().to_string();
         let (missing, users) = look(&path, None).unwrap();
         assert!(missing.is_none() && users.is_err());
-        assert!(look(&path, Some(missing)).is_none(), "still none");
+        assert!(look(&path, Some(missing)).is_none(), "the file is still missing");
         std::fs::write(&path, "alice: w0nderl4nd\n").unwrap();
         let (first, users) = look(&path, Some(missing)).unwrap();
         assert!(users.is_ok() && look(&path, Some(first)).is_none());

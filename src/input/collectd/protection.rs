@@ -1,13 +1,17 @@
-//! Signed and encrypted parts of collectd's network protocol, and who may send them.
+//! Verifies and decrypts the signed and encrypted parts of collectd's network protocol.
 //!
-//! The format is of collectd's wiki page "Binary protocol"; users and passwords are those of its `AuthFile`. After kind and
-//! length, a signature and an encrypted part are:
+//! The format is specified on the collectd wiki page "Binary protocol". Users and passwords come from a
+//! collectd `AuthFile`. After the type and length, the parts contain:
 //!
-//!     0x0200  HMAC-SHA256 (32), user    the key is the password; signed are the user and all that follows the part
-//!     0x0210  n (u16), user (n), IV (16), AES-256 in OFB under SHA-256 of the password: SHA-1 (20) of the parts, parts
+//!     0x0200  signature: HMAC-SHA256 (32), user
+//!             The key is the password. The MAC covers the user and the rest of the datagram.
+//!     0x0210  encrypted: user length (u16), user, IV (16), ciphertext
+//!             The cipher is AES-256-OFB, keyed with the SHA-256 of the password.
+//!             The plaintext is the SHA-1 (20) of the nested parts, followed by those parts.
 //!
-//! Neither has a number or a time: what was sent once is good for ever. The sum inside an encrypted part is no signature; who
-//! knows its text can change it. Both are the protocol's.
+//! The protocol has two inherent weaknesses. Neither part has a sequence number or timestamp, so datagrams
+//! can be replayed. The checksum in an encrypted part is not a MAC, so an attacker who knows the plaintext
+//! can alter it.
 
 use std::collections::HashMap;
 
@@ -16,7 +20,7 @@ use ofb::Ofb;
 use ofb::cipher::{KeyIvInit, StreamCipher};
 use ring::{digest, hmac};
 
-/// How much data is protected, or must be; a greater one protects more.
+/// A collectd security level, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     #[default]
@@ -26,7 +30,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// As `security-level` names it.
+    /// Parses a `security-level` value.
     pub fn from_token(token: &str) -> Option<Self> {
         match token {
             "none" => Some(Self::None),
@@ -37,15 +41,15 @@ impl Level {
     }
 }
 
-/// What a listener asks of its senders.
+/// The security requirements of a listener.
 #[derive(Clone, Default)]
 pub struct Protection {
-    /// Data that is protected less is not taken.
+    /// Data below this level is dropped.
     pub level: Level,
     pub users: Users,
 }
 
-/// The users of an `AuthFile`, with the keys that their passwords make. Not printable: they are secrets.
+/// The users of an `AuthFile` and their derived keys. Does not implement `Debug` because the keys are secret.
 #[derive(Clone, Default)]
 pub struct Users(HashMap<Vec<u8>, Keys>);
 
@@ -56,13 +60,13 @@ struct Keys {
 }
 
 impl Users {
-    /// Reads an `AuthFile`: `user: password` on each line, blank lines and those that begin with `#` aside. Of a user who is
-    /// named twice, the last password is good.
+    /// Parses an `AuthFile` with one `user: password` per line, skipping blank lines and `#` comments. If a
+    /// user appears twice, the last password wins.
     ///
     /// # Errors
     ///
-    /// The first line that is neither, by its number, and a file without users: nobody could send. The text of a line is not
-    /// told, it may be a password.
+    /// Fails if a line is malformed or the file has no users. The error gives the line number but not the
+    /// content, which may include a password.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
         let mut users = HashMap::new();
         for (at, line) in text.split(|byte| *byte == b'\n').enumerate() {
@@ -80,12 +84,13 @@ impl Users {
             }
         }
         if users.is_empty() {
-            return Err("it names no users".to_owned());
+            return Err("the file contains no users".to_owned());
         }
         Ok(Self(users))
     }
 
-    /// Whether a signature, less its kind and length, is that of a user for what follows it.
+    /// Returns true if `signature`, the body of a signature part, is a known user's valid signature of
+    /// `rest`.
     pub fn is_signed(&self, signature: &[u8], rest: &[u8]) -> bool {
         let Some((code, user)) = signature.split_first_chunk::<32>() else { return false };
         let Some(keys) = self.0.get(user) else { return false };
@@ -93,8 +98,8 @@ impl Users {
         hmac::verify(&keys.signing, &[user, rest].concat(), code).is_ok()
     }
 
-    /// The parts inside an encrypted one, itself less its kind and length. `None` when it is cut, of an unknown user, or not
-    /// encrypted with the user's password.
+    /// Decrypts the body of an encrypted part and returns the nested parts. Returns `None` if the body is
+    /// truncated, the user is unknown, or the checksum does not match.
     pub fn decrypt(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (length, rest) = body.split_first_chunk::<2>()?;
         let (user, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
@@ -103,7 +108,7 @@ impl Users {
         let mut plain = encrypted.to_vec();
         Ofb::<Aes256>::new(&keys.encryption.into(), &(*iv).into()).apply_keystream(&mut plain);
         let (sum, parts) = plain.split_first_chunk::<20>()?;
-        // Nothing is answered, so that nobody can tell by the time how far the sums agree.
+        // The listener never responds, so a variable-time comparison leaks nothing.
         let is_whole = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, parts).as_ref() == sum;
         is_whole.then(|| plain.split_off(20))
     }
@@ -145,8 +150,8 @@ mod tests {
         for line in ["secret", "alice:", ": secret", ":"] {
             assert_eq!(error(&format!("# c\nbob: b\n{line}\n")), "line 3 is not `user: password`");
         }
-        assert_eq!(error("# alice: w0nderl4nd\n\n"), "it names no users");
-        assert_eq!(error(""), "it names no users");
+        assert_eq!(error("# alice: w0nderl4nd\n\n"), "the file contains no users");
+        assert_eq!(error(""), "the file contains no users");
     }
 
     #[test]

@@ -1,19 +1,21 @@
-//! Templates: which part of a dotted path is the measurement, which a tag, which the field.
+//! Graphite templates, which map the segments of a dotted path to a measurement, tags and a field.
 //!
 //!     servers.* .host.measurement*  region=eu
 //!     filter    template            tags
 //!
-//! A filter is the beginning of the paths it is for. It is looked for part by part: an equal name goes before `*`, and there is
-//! no way back; where no filter goes on, the template that ends there is taken, else the default, which has no filter. A
-//! part of a template names what the part of the path at its place is: nothing (empty), `measurement`, `field`, or the key of
-//! a tag; with a star at the end, the rest of the path.
+//! A filter matches a path prefix, segment by segment. An exact match takes precedence over `*`, and matching
+//! never backtracks. When no filter matches the next segment, the template whose filter ends there applies.
+//! If there is none, the default template (the one without a filter) applies.
+//!
+//! Each template segment gives the role of the path segment at the same position: ignored (empty),
+//! `measurement`, `field` or a tag key. `measurement*` and `field*` consume the rest of the path.
 
 use std::collections::BTreeMap;
 
-/// What one line of `templates` says.
+/// One entry of the `templates` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Template {
-    /// Empty: the default.
+    /// Empty for the default template.
     filter: Vec<String>,
     parts: Vec<String>,
     tags: Tags,
@@ -24,24 +26,24 @@ struct Template {
 pub struct Templates {
     templates: Vec<Template>,
     filters: Node,
-    /// The position of the template without a filter.
+    /// The index of the template without a filter.
     default: Option<usize>,
     separator: String,
     tags: Tags,
 }
 
-/// Bytes as they came: nobody says that they are UTF-8.
+/// Tag keys and values as raw bytes, not necessarily UTF-8.
 type Tags = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A part of filters that begin alike.
+/// A node in the trie of filter segments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Node {
     next: BTreeMap<Vec<u8>, Node>,
-    /// The position of the template whose filter ends here.
+    /// The index of the template whose filter ends at this node.
     template: Option<usize>,
 }
 
-/// What a path says.
+/// The measurement, field and tags extracted from a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Named {
     pub measurement: Vec<u8>,
@@ -59,7 +61,7 @@ fn tags_of(text: &str) -> Option<Tags> {
 }
 
 impl Templates {
-    /// Reads `templates`, `tags` and `separator`; the error is a sentence.
+    /// Parses the `templates`, `tags` and `separator` settings. The error is a message for the user.
     pub fn new(templates: &[String], tags: &[String], separator: &str) -> Result<Self, String> {
         let mut all: Vec<Template> = Vec::new();
         for (position, text) in templates.iter().enumerate() {
@@ -83,7 +85,7 @@ impl Templates {
         Ok(Self { templates: all, filters, default, separator: separator.to_owned(), tags: own })
     }
 
-    /// Takes a path apart.
+    /// Applies the matching template to a path.
     pub fn apply(&self, path: &[u8]) -> Named {
         let parts: Vec<&[u8]> = path.split(|byte| *byte == b'.').collect();
         let mut named = Named { measurement: Vec::new(), field: Vec::new(), tags: self.tags.clone() };
@@ -106,13 +108,13 @@ impl Node {
             self.template = Some(template);
             return;
         };
-        // What ends before a star goes on through it.
+        // A wildcard child inherits the template of a filter that ends just before it.
         let ends_before = self.template.filter(|_| first == "*");
         let new = || Self { template: ends_before, ..Self::default() };
         self.next.entry(first.clone().into_bytes()).or_insert_with(new).insert(rest, template);
     }
 
-    /// The position of the template for a path.
+    /// Returns the index of the template that matches `path`.
     fn find(&self, path: &[&[u8]]) -> Option<usize> {
         let Some((first, rest)) = path.split_first() else { return self.template };
         match self.next.get(*first).or_else(|| self.next.get(&b"*"[..])) {
@@ -200,7 +202,7 @@ mod tests {
         Templates::new(&lines, &["dc=x".to_owned()], "_")
     }
 
-    /// measurement, field, tags.
+    /// Checks the result of applying the templates. `want` is `measurement field tags`.
     fn check(lines: &[&str], path: &str, want: &str) {
         let named = templates(lines).expect("good templates").apply(path.as_bytes());
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
@@ -234,13 +236,13 @@ mod tests {
         check(&lines, "servers.app.cpu.load.short", "load value dc=x,env=servers,resource=cpu,service=app");
         check(&lines, "servers.db.cpu", "servers_db_cpu value dc=x");
         check(&lines, "servers", "servers value dc=x");
-        // An equal name goes before a star, though no filter goes on behind it.
+        // An exact match beats a wildcard, even if the exact branch then fails to match.
         let lines = ["a.b measurement", "*.c .measurement", "a.*.d host.role.measurement"];
         check(&lines, "x.c", "c value dc=x");
         check(&lines, "a.c", "a.c value dc=x");
         check(&lines, "a.c.d", "d value dc=x,host=a,role=c");
         check(&lines, "a.b.d", "a value dc=x");
-        // What ends before a star goes on through it.
+        // A wildcard inherits the template of a filter that ends just before it.
         let lines = ["a measurement", "a.*.d host.role.measurement"];
         check(&lines, "a.x.y", "a value dc=x");
         check(&lines, "a.x.d", "d value dc=x,host=a,role=x");
@@ -259,7 +261,7 @@ mod tests {
             assert!(templates(&[line]).is_err(), "{line}");
         }
         assert_eq!(
-            templates(&["a.* measurement", "a.* measurement*"]).expect_err("twice"),
+            templates(&["a.* measurement", "a.* measurement*"]).expect_err("the filter is a duplicate"),
             "duplicate filter 'a.*' found at position: 1"
         );
     }

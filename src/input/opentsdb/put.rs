@@ -1,6 +1,7 @@
-//! `/api/put`: points as JSON, answered once they are durable.
+//! The `/api/put` endpoint, which accepts JSON points and responds once they are durable.
 //!
-//! Points that are none are told and leave the others; `?summary` and `?details` ask for the numbers, and for the reasons.
+//! Invalid points are reported and do not prevent the others from being written. `?summary` adds counts to
+//! the response, and `?details` also adds the errors.
 
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -14,19 +15,19 @@ use crate::line_protocol::Points;
 use crate::write::refused::RefusedLine;
 use crate::write::{Backend, Senders, WriteError};
 
-/// A body may not be larger, as sent or decompressed.
+/// The maximum body size, both before and after decompression.
 const BODY_BYTES_MAX: u64 = 25_000_000;
 
-/// Reasons that are told: an answer must not be larger than its request.
+/// The maximum number of errors to report, which bounds the response size.
 const REASONS_MAX: usize = 1_000;
 
-/// Nanoseconds, about, that a point takes from JSON to its batch.
+/// The approximate CPU time to convert one JSON point, in nanoseconds.
 const POINT_NS: u64 = 1_000;
 
-/// Why a request as a whole leads nowhere.
+/// The status and message that reject an entire request.
 type Refusal = (StatusCode, &'static str);
 
-/// What became of the points of a request.
+/// The counts of stored and failed points in a request, and their errors.
 #[derive(Default)]
 struct Outcome {
     stored: u64,
@@ -49,7 +50,7 @@ impl<B: Backend> OpenTsdbInput<B> {
         }
     }
 
-    /// The points of a body, and what is none.
+    /// Parses the body. Returns the valid points and the errors for the invalid ones.
     async fn read(&self, from: Peer, request: Request<RequestBody>) -> Result<(Points, Outcome), Refusal> {
         let (parts, body) = request.into_parts();
         if lacks_length(&parts) {
@@ -62,7 +63,7 @@ impl<B: Backend> OpenTsdbInput<B> {
         };
         let body = collected.await.map_err(|error| match error {
             tidemark_net::Error::PoolFull { .. } => {
-                (StatusCode::SERVICE_UNAVAILABLE, "no room for the body now\n")
+                (StatusCode::SERVICE_UNAVAILABLE, "request buffer pool is full, try again\n")
             }
             tidemark_net::Error::TooLarge { .. } => {
                 (StatusCode::PAYLOAD_TOO_LARGE, "Request Entity Too Large\n")
@@ -125,7 +126,7 @@ impl Outcome {
         }
     }
 
-    /// In OpenTSDB's forms.
+    /// Builds the response in OpenTSDB's format.
     fn answer(self, summary: bool, details: bool) -> Response<Answer> {
         let status = if self.failed == 0 { StatusCode::OK } else { StatusCode::BAD_REQUEST };
         if details {
@@ -147,7 +148,8 @@ impl Outcome {
     }
 }
 
-/// Nothing may be stored. What may be sent again says so, also where it is only the listener's database that is missing.
+/// Builds the response for a failed write. Retryable errors, including a missing listener database,
+/// return 503.
 fn refused(error: &WriteError) -> Response<Answer> {
     let status = match error {
         WriteError::Busy(_) | WriteError::Refused(_) | WriteError::DatabaseNotFound(_) => 503,
@@ -170,7 +172,8 @@ fn in_json(status: StatusCode, body: &Json) -> Response<Answer> {
 }
 
 impl Put {
-    /// The point of an object, or why it is none. Numbers may stand in quotes, and texts without.
+    /// Converts a JSON object to a point. Numbers may be quoted, and strings may be given as numbers or
+    /// booleans.
     fn of(json: &Json) -> Result<Self, &'static str> {
         let text = |json: &Json| match json {
             Json::String(text) => Some(text.clone()),
@@ -178,26 +181,26 @@ impl Put {
             _ => None,
         };
         let word = |name: &str| text(&json[name]).filter(|word| !word.is_empty());
-        let timestamp = word("timestamp").ok_or("no timestamp")?;
-        let value = word("value").ok_or("no value")?;
+        let timestamp = word("timestamp").ok_or("missing timestamp")?;
+        let value = word("value").ok_or("missing value")?;
         let mut put = Self {
-            metric: word("metric").ok_or("no metric")?.into_bytes(),
-            timestamp: timestamp.trim().parse().map_err(|_| "the timestamp is no number")?,
-            value: value.trim().parse().map_err(|_| "the value is no number")?,
+            metric: word("metric").ok_or("missing metric")?.into_bytes(),
+            timestamp: timestamp.trim().parse().map_err(|_| "the timestamp is not an integer")?,
+            value: value.trim().parse().map_err(|_| "the value is not a number")?,
             tags: Vec::new(),
         };
         if !put.value.is_finite() {
-            return Err("the value is no finite number");
+            return Err("the value is not finite");
         }
         match &json["tags"] {
             Json::Null => {}
             Json::Object(tags) => {
                 for (key, value) in tags {
-                    let value = text(value).ok_or("a tag's value is no text")?;
+                    let value = text(value).ok_or("a tag value is not a string")?;
                     put.tags.push((key.clone().into_bytes(), value.into_bytes()));
                 }
             }
-            _ => return Err("the tags are no object"),
+            _ => return Err("tags must be an object"),
         }
         Ok(put)
     }
@@ -237,12 +240,15 @@ mod tests {
         check(r#"{"metric":"a","timestamp":1500000000,"value":1.5,"tags":{"n":2,"h":"x"}}"#, point);
         check(r#"{"metric":"a","timestamp":"1500000000000","value":"1.5","tags":{"n":"2","h":"x"}}"#, point);
         check(r#"{"metric":"a","timestamp":1,"value":2}"#, Ok("a value=2 1000000000"));
-        check(r#"{"metric":"","timestamp":1,"value":2}"#, Err("no metric"));
-        check(r#"{"metric":"a","timestamp":1.5,"value":2}"#, Err("the timestamp is no number"));
-        check(r#"{"metric":"a","timestamp":1,"value":true}"#, Err("the value is no number"));
-        check(r#"{"metric":"a","timestamp":1,"value":"NaN"}"#, Err("the value is no finite number"));
-        check(r#"{"metric":"a","timestamp":1,"value":1,"tags":[]}"#, Err("the tags are no object"));
-        check(r#"{"metric":"a","timestamp":1,"value":1,"tags":{"h":null}}"#, Err("a tag's value is no text"));
-        check("7", Err("no timestamp"));
+        check(r#"{"metric":"","timestamp":1,"value":2}"#, Err("missing metric"));
+        check(r#"{"metric":"a","timestamp":1.5,"value":2}"#, Err("the timestamp is not an integer"));
+        check(r#"{"metric":"a","timestamp":1,"value":true}"#, Err("the value is not a number"));
+        check(r#"{"metric":"a","timestamp":1,"value":"NaN"}"#, Err("the value is not finite"));
+        check(r#"{"metric":"a","timestamp":1,"value":1,"tags":[]}"#, Err("tags must be an object"));
+        check(
+            r#"{"metric":"a","timestamp":1,"value":1,"tags":{"h":null}}"#,
+            Err("a tag value is not a string"),
+        );
+        check("7", Err("missing timestamp"));
     }
 }
