@@ -1,4 +1,5 @@
-//! Sums the cores' counters: for `/metrics` per core, for `/debug/vars` and `_internal` as the statistics InfluxDB has.
+//! Exposes the cores' counters: per core for `/metrics`, and summed into InfluxDB's statistics for
+//! `/debug/vars` and `_internal`.
 
 pub mod history;
 pub mod shards;
@@ -11,11 +12,11 @@ use tidemark_engine::together::together;
 use crate::config::Config;
 use crate::cores::{CoreStats, Cores, TaggedStats};
 
-/// One statistic as InfluxDB lists it.
+/// A statistic in InfluxDB's format.
 pub struct Statistic {
-    /// The member's name in `/debug/vars`.
+    /// The JSON key in `/debug/vars`.
     pub key: String,
-    /// Measurement of `_internal`.
+    /// The measurement name in `_internal`.
     pub name: &'static str,
     pub tags: Vec<(&'static str, String)>,
     pub values: Vec<(&'static str, i64)>,
@@ -29,13 +30,13 @@ pub struct Metric {
     pub values: Vec<u64>,
 }
 
-/// Copies of all cores' numbers; a core that is gone counts as zero.
+/// Returns a snapshot of every core's counters. A core that has stopped reports zeros.
 pub async fn of_all_cores(cores: &Cores) -> Vec<CoreStats> {
     let asked = (0..cores.count()).map(|core| async move { cores.stats(core).await.unwrap_or_default() });
     together(asked.collect()).await
 }
 
-/// Numbers under tags, those of all cores under the same tags summed.
+/// Collects the tagged statistics of all cores, summing those with the same name and tags.
 pub async fn tagged(cores: &Cores) -> Vec<Statistic> {
     let asked =
         (0..cores.count()).map(|core| async move { cores.tagged_stats(core).await.unwrap_or_default() });
@@ -60,7 +61,7 @@ fn summed(of_cores: Vec<Vec<TaggedStats>>) -> Vec<Statistic> {
     all
 }
 
-/// What InfluxDB's monitor has, as far as there is such a thing here.
+/// Returns the InfluxDB monitor statistics that have an equivalent in Tidemark.
 pub fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
     let sum = |value: fn(&CoreStats) -> u64| cores.iter().map(value).sum::<u64>() as i64;
     let bind = config.http.bind_address.clone();
@@ -155,17 +156,15 @@ pub fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic> {
     ]
 }
 
-/// What a store counts: name, help, value.
+/// The storage engine's metrics, as name, help text and accessor.
 const STORE: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     // writes
     ("store_batches", "batches written", |store| store.batches_written),
     ("store_points", "points written", |store| store.points_written),
     ("store_values", "field values written", |store| store.values_written),
-    ("store_points_dropped", "points refused for their fields' types", |store| store.points_dropped),
-    ("store_writes_refused", "writes refused because a pool was full", |store| store.writes_refused),
-    ("store_points_full", "points that a cache had no room for; their writes failed", |store| {
-        store.points_full
-    }),
+    ("store_points_dropped", "points dropped because of field type conflicts", |store| store.points_dropped),
+    ("store_writes_refused", "writes rejected because a memory pool was full", |store| store.writes_refused),
+    ("store_points_full", "points in writes that failed because a cache was full", |store| store.points_full),
     ("commit_queue_now", "writes and deletes waiting for the WAL", |store| store.commit_queue_now),
     ("commit_queue_bytes_now", "bytes of writes and deletes waiting for the WAL", |store| {
         store.commit_queue_bytes_now
@@ -174,72 +173,78 @@ const STORE: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("wal_writes", "group commits", |store| store.wal_writes),
     ("wal_bytes", "bytes written to the WAL", |store| store.wal_bytes),
     ("wal_live_bytes_now", "bytes of live WAL segments", |store| store.wal_bytes_now),
-    ("wal_live_limit_bytes_now", "bytes live WAL segments may have", |store| store.wal_bytes_max_now),
+    ("wal_live_limit_bytes_now", "size limit of live WAL segments in bytes", |store| store.wal_bytes_max_now),
     ("wal_segments_now", "live WAL segments", |store| store.wal_segments_now),
-    ("wal_spares_now", "WAL segments ready for use", |store| store.wal_spares_now),
-    ("wal_records_replayed", "WAL records read at start", |store| store.wal_records_replayed),
-    ("wal_entries_replayed", "WAL entries read at start", |store| store.wal_entries_replayed),
-    ("wal_damages", "damages found in WALs at start", |store| store.wal_damages),
+    ("wal_spares_now", "spare WAL segments ready for use", |store| store.wal_spares_now),
+    ("wal_records_replayed", "WAL records replayed at startup", |store| store.wal_records_replayed),
+    ("wal_entries_replayed", "WAL entries replayed at startup", |store| store.wal_entries_replayed),
+    ("wal_damages", "corruptions found in the WAL at startup", |store| store.wal_damages),
     (
         "backlog_bytes_now",
-        "bytes found in the WAL at start that wait for their place in the caches",
+        "bytes recovered from the WAL at startup and not yet applied to the caches",
         |store| store.backlog_bytes_now,
     ),
     // caches and pools
-    ("cache_bytes_now", "bytes of caches", |store| store.cache_bytes_now),
-    ("cache_rows_now", "rows in caches", |store| store.cache_rows_now),
-    ("series_active_now", "series with rows in caches", |store| store.series_active_now),
-    ("index_bytes_now", "bytes of active indexes", |store| store.index_bytes_now),
+    ("cache_bytes_now", "bytes used by write caches", |store| store.cache_bytes_now),
+    ("cache_rows_now", "rows in write caches", |store| store.cache_rows_now),
+    ("series_active_now", "series with rows in write caches", |store| store.series_active_now),
+    ("index_bytes_now", "bytes used by active indexes", |store| store.index_bytes_now),
     ("write_pool_bytes_now", "bytes of the write pool in use", |store| store.write_pool_used_now),
-    ("write_pool_limit_bytes_now", "bytes the write pool may use", |store| store.write_pool_max_now),
-    ("write_pool_refused", "reservations the write pool refused", |store| store.write_pool_refused),
+    ("write_pool_limit_bytes_now", "size limit of the write pool in bytes", |store| store.write_pool_max_now),
+    ("write_pool_refused", "reservations rejected by the write pool", |store| store.write_pool_refused),
     ("index_pool_bytes_now", "bytes of the index pool in use", |store| store.index_pool_used_now),
-    ("index_pool_limit_bytes_now", "bytes the index pool may use", |store| store.index_pool_max_now),
-    ("index_pool_refused", "writes the index pool refused", |store| store.index_pool_refused),
+    ("index_pool_limit_bytes_now", "size limit of the index pool in bytes", |store| store.index_pool_max_now),
+    ("index_pool_refused", "writes rejected by the index pool", |store| store.index_pool_refused),
     ("query_pool_bytes_now", "bytes of the query pool in use", |store| store.query_pool_used_now),
-    ("query_pool_limit_bytes_now", "bytes the query pool may use", |store| store.query_pool_max_now),
-    ("query_pool_refused", "reservations the query pool refused", |store| store.query_pool_refused),
-    ("block_cache_bytes_now", "bytes of blocks and pages kept", |store| store.block_cache_bytes_now),
-    ("block_cache_limit_bytes_now", "bytes of blocks and pages that may be kept", |store| {
+    ("query_pool_limit_bytes_now", "size limit of the query pool in bytes", |store| store.query_pool_max_now),
+    ("query_pool_refused", "reservations rejected by the query pool", |store| store.query_pool_refused),
+    ("block_cache_bytes_now", "bytes used by the block cache", |store| store.block_cache_bytes_now),
+    ("block_cache_limit_bytes_now", "size limit of the block cache in bytes", |store| {
         store.block_cache_max_now
     }),
-    ("block_cache_hits", "blocks and pages found in memory", |store| store.block_cache_hits),
-    ("block_cache_misses", "blocks and pages read from files", |store| store.block_cache_misses),
+    ("block_cache_hits", "blocks and pages served from the block cache", |store| store.block_cache_hits),
+    ("block_cache_misses", "blocks and pages read from disk", |store| store.block_cache_misses),
     // snapshots and compaction
-    ("snapshots", "caches written to files", |store| store.snapshots),
-    ("snapshot_rows", "rows written from caches", |store| store.snapshot_rows),
-    ("snapshot_bytes", "bytes of files written from caches", |store| store.snapshot_bytes),
-    ("compactions", "merges of files", |store| store.compactions),
-    ("compactions_full", "merges that left a shard one file", |store| store.compactions_full),
-    ("compactions_now", "merges under way", |store| store.compactions_now),
-    ("compactions_narrowed", "merges begun again with fewer files, for want of memory", |store| {
+    ("snapshots", "cache snapshots written to TSM files", |store| store.snapshots),
+    ("snapshot_rows", "rows written by cache snapshots", |store| store.snapshot_rows),
+    ("snapshot_bytes", "bytes written by cache snapshots", |store| store.snapshot_bytes),
+    ("compactions", "compactions completed", |store| store.compactions),
+    ("compactions_full", "compactions that reduced a shard to one file", |store| store.compactions_full),
+    ("compactions_now", "compactions in progress", |store| store.compactions_now),
+    ("compactions_narrowed", "compactions restarted with fewer files because memory was low", |store| {
         store.compactions_narrowed
     }),
-    ("compaction_read_bytes", "bytes read by merges", |store| store.compaction_bytes_read),
-    ("compaction_written_bytes", "bytes written by merges", |store| store.compaction_bytes_written),
-    ("compaction_blocks_copied", "blocks merges took over as they were", |store| {
+    ("compaction_read_bytes", "bytes read by compactions", |store| store.compaction_bytes_read),
+    ("compaction_written_bytes", "bytes written by compactions", |store| store.compaction_bytes_written),
+    ("compaction_blocks_copied", "blocks copied unchanged by compactions", |store| {
         store.compaction_blocks_copied
     }),
-    ("compaction_blocks_merged", "blocks merges wrote anew", |store| store.compaction_blocks_merged),
-    ("compaction_errors", "merges that failed", |store| store.compaction_errors),
-    ("compaction_pool_bytes_now", "bytes merges hold", |store| store.compaction_pool_used_now),
-    ("compaction_pool_limit_bytes_now", "bytes merges may hold", |store| store.compaction_pool_max_now),
-    ("compaction_pool_peak_bytes_now", "most bytes merges ever held", |store| store.compaction_pool_peak_now),
+    ("compaction_blocks_merged", "blocks re-encoded by compactions", |store| store.compaction_blocks_merged),
+    ("compaction_errors", "compactions that failed", |store| store.compaction_errors),
+    ("compaction_pool_bytes_now", "bytes of the compaction pool in use", |store| {
+        store.compaction_pool_used_now
+    }),
+    ("compaction_pool_limit_bytes_now", "size limit of the compaction pool in bytes", |store| {
+        store.compaction_pool_max_now
+    }),
+    ("compaction_pool_peak_bytes_now", "peak bytes of the compaction pool in use", |store| {
+        store.compaction_pool_peak_now
+    }),
     // scrub
-    ("scrubs", "rounds in which all files were read again", |store| store.scrubs),
-    ("scrub_files", "files read again", |store| store.scrub_files),
-    ("scrub_bytes", "bytes read again", |store| store.scrub_bytes),
-    ("scrub_damaged", "damaged pieces found by reading files again", |store| store.scrub_damaged),
+    ("scrubs", "completed scrub passes over all files", |store| store.scrubs),
+    ("scrub_files", "files verified by scrubs", |store| store.scrub_files),
+    ("scrub_bytes", "bytes verified by scrubs", |store| store.scrub_bytes),
+    ("scrub_damaged", "corruptions found by scrubs", |store| store.scrub_damaged),
     // files
     ("shards_now", "shards owned", |store| store.shards_now),
     ("tsm_files_now", "TSM files", |store| store.tsm_files_now),
     ("tsm_bytes_now", "bytes of TSM files", |store| store.tsm_bytes_now),
     ("tombstones_now", "tombstones", |store| store.tombstones_now),
-    ("deletes", "deletes", |store| store.deletes),
+    ("deletes", "deletes applied", |store| store.deletes),
     ("shards_dropped", "shards dropped", |store| store.shards_dropped),
 ];
 
-/// Every counter of every core.
+/// Returns all metrics, each with one value per core.
 pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     let mut metrics = Vec::new();
     let mut push = |name: &str, help: &'static str, value: &dyn Fn(&CoreStats) -> u64| {
@@ -263,13 +268,15 @@ pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     let net: [(&str, &'static str, fn(&CoreStats) -> u64); 7] = [
         ("connections", "connections accepted", |core| core.net.connections_accepted),
         ("connections_open_now", "connections open", |core| core.net.connections_open),
-        ("connections_timed_out", "connections ended for their silence", |core| {
+        ("connections_timed_out", "connections closed after a timeout", |core| {
             core.net.connections_timed_out
         }),
         ("read_bytes", "bytes read from connections", |core| core.net.bytes_read),
         ("written_bytes", "bytes written to connections", |core| core.net.bytes_written),
-        ("body_pool_bytes_now", "bytes of request bodies", |core| core.body_pool_used),
-        ("body_pool_limit_bytes_now", "bytes request bodies may use", |core| core.body_pool_limit),
+        ("body_pool_bytes_now", "bytes of request body buffers in use", |core| core.body_pool_used),
+        ("body_pool_limit_bytes_now", "size limit of request body buffers in bytes", |core| {
+            core.body_pool_limit
+        }),
     ];
     for (name, help, value) in net {
         push(name, help, &value);
@@ -280,12 +287,12 @@ pub fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     metrics
 }
 
-/// Numbers of the process: name, help, value.
+/// Returns the process metrics, as name, help text and value.
 pub fn process() -> Vec<(&'static str, &'static str, f64)> {
     vec![
-        ("process_resident_memory_bytes", "memory in use", resident_bytes() as f64),
-        ("process_cpu_seconds", "CPU time used", cpu_seconds()),
-        ("process_open_fds", "files and sockets open", open_files() as f64),
+        ("process_resident_memory_bytes", "resident memory in bytes", resident_bytes() as f64),
+        ("process_cpu_seconds", "user and system CPU time in seconds", cpu_seconds()),
+        ("process_open_fds", "open file descriptors", open_files() as f64),
     ]
 }
 
@@ -295,7 +302,8 @@ fn resident_bytes() -> u64 {
     resident.unwrap_or_default() * 4096
 }
 
-/// Since Linux 6.2 the folder's size tells; before, thousands of names have to be read.
+/// Counts open file descriptors. Since Linux 6.2 the directory's size is the count; older kernels require
+/// listing it.
 fn open_files() -> u64 {
     const FOLDER: &str = "/proc/self/fd";
     match std::fs::metadata(FOLDER).map_or(0, |folder| folder.len()) {
@@ -306,16 +314,16 @@ fn open_files() -> u64 {
 
 fn cpu_seconds() -> f64 {
     let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // Behind the name, which may hold anything.
+    // Skip the process name, which may contain spaces and parentheses.
     let rest = text.rsplit(')').next().unwrap_or_default();
     let ticks: f64 =
         rest.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
     ticks / 100.0
 }
 
-/// The members of Go's memory statistics that agents read.
+/// Returns the fields of Go's `MemStats` that monitoring agents read.
 pub fn memory() -> Value {
-    // Agents read them as integers.
+    // Agents expect integers.
     let resident = resident_bytes();
     json!({ "Alloc": resident, "HeapAlloc": resident, "HeapInuse": resident, "Sys": resident, "NumGC": 0 })
 }
@@ -328,7 +336,7 @@ mod tests {
         crate::config::Effective::load(None, |_| None).unwrap().config().unwrap()
     }
 
-    /// Numbers of a core, all different; those of the next core are a thousand larger.
+    /// Returns two cores' counters with distinct values. The second core's are 1,000 higher.
     fn cores() -> [CoreStats; 2] {
         let mut cores = [CoreStats::default(); 2];
         for (core, thousands) in cores.iter_mut().zip([1_000, 2_000]) {
@@ -350,8 +358,9 @@ mod tests {
 
     #[test]
     fn open_files_are_counted() {
-        let held: Vec<_> = (0..100).map(|_| std::fs::File::open("/dev/null").expect("it opens")).collect();
-        // Other tests have some open, too.
+        let held: Vec<_> =
+            (0..100).map(|_| std::fs::File::open("/dev/null").expect("/dev/null should open")).collect();
+        // Concurrent tests also have files open.
         assert!((100..10_000).contains(&open_files()), "{} for {}", open_files(), held.len());
     }
 
@@ -383,7 +392,7 @@ mod tests {
         ] {
             assert_eq!(value(name, wanted), sum, "{name} {wanted}");
         }
-        let httpd = all.iter().find(|one| one.name == "httpd").expect("there");
+        let httpd = all.iter().find(|one| one.name == "httpd").expect("the httpd statistic");
         assert_eq!(
             (httpd.key.as_str(), &httpd.tags[..]),
             ("httpd:127.0.0.1:8086", &[("bind", "127.0.0.1:8086".to_owned())][..])
@@ -391,7 +400,7 @@ mod tests {
         for statistic in &all {
             let mut names: Vec<_> = statistic.values.iter().map(|(name, _)| name).collect();
             names.sort_unstable();
-            assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "{}: a name twice", statistic.name);
+            assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "{}: duplicate name", statistic.name);
         }
     }
 
@@ -408,7 +417,7 @@ mod tests {
         assert_eq!(metric("tidemark_points_written_ok_total").values, [1_010, 2_010]);
         let mut names: Vec<_> = metrics.iter().map(|one| &one.name).collect();
         names.sort_unstable();
-        assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "a metric twice");
+        assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "duplicate metric name");
     }
 
     #[test]

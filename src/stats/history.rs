@@ -1,5 +1,5 @@
-//! The last hour of a node in numbers, for people who look at it: a sample every ten seconds. One per node, on core 0; it ends with the
-//! process.
+//! An in-memory history of a node's key metrics, sampled every ten seconds for the last hour. It lives on
+//! core 0 and is lost on restart.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,10 +13,10 @@ use crate::cores::Cores;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// An hour; some 60 KB.
+/// One hour of samples, about 60 KB.
 const SAMPLES_MAX: usize = 360;
 
-/// What a sample has of all cores, under the names of `/metrics`.
+/// The sampled metrics, named as in `/metrics` and summed over all cores.
 const METRICS: [&str; 15] = [
     "tidemark_store_points_total",
     "tidemark_write_requests_total",
@@ -35,15 +35,15 @@ const METRICS: [&str; 15] = [
     "tidemark_connections_open",
 ];
 
-/// What it has of the process and its disk.
+/// The sampled process and disk values.
 const OF_PROCESS: [&str; 3] = ["process_cpu_ms", "process_resident_memory_bytes", "disk_free_bytes"];
 
-/// The names of a sample's numbers.
+/// Returns the names of a sample's values, in order.
 pub fn columns() -> impl Iterator<Item = &'static str> {
     METRICS.into_iter().chain(OF_PROCESS)
 }
 
-/// The numbers of this moment; `metrics` are those of all cores.
+/// Builds a sample from the current per-core `metrics` and process state.
 pub fn sample(metrics: &[Metric], disk_free_bytes: u64) -> Vec<u64> {
     let sum = |name: &str| {
         let metric = metrics.iter().find(|metric| metric.name == name);
@@ -55,12 +55,12 @@ pub fn sample(metrics: &[Metric], disk_free_bytes: u64) -> Vec<u64> {
 
 #[derive(Default)]
 pub struct History {
-    /// Time in ms, and the numbers.
+    /// Each sample's Unix time in milliseconds and its values.
     samples: RefCell<VecDeque<(i64, Vec<u64>)>>,
 }
 
 impl History {
-    /// Takes samples for as long as the core runs. `disk` holds the data.
+    /// Takes samples until the core stops. `disk` is the data disk.
     pub async fn run(self: Rc<Self>, cores: Cores, disk: impl Disk) {
         loop {
             let free_bytes = disk.free_bytes().await.unwrap_or_default();
@@ -78,7 +78,7 @@ impl History {
         samples.push_back((time_ms, numbers));
     }
 
-    /// The samples after a time, and at least the newest.
+    /// Returns the samples after `time_ms`. The newest sample is always included.
     pub fn since(&self, time_ms: i64) -> Vec<(i64, Vec<u64>)> {
         let samples = self.samples.borrow();
         let first = samples.partition_point(|(time, _)| *time <= time_ms);
@@ -114,6 +114,6 @@ mod tests {
         let times = |since| history.since(since).iter().map(|(time, _)| *time).collect::<Vec<_>>();
         assert_eq!((times(-1).len(), times(-1)[0]), (SAMPLES_MAX, 2));
         assert_eq!(times(359), [360, 361]);
-        assert_eq!(times(361), [361], "the newest always");
+        assert_eq!(times(361), [361], "the newest sample is always returned");
     }
 }

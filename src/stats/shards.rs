@@ -1,4 +1,4 @@
-//! Statistics of databases and shards, under the names and tags that InfluxDB gives them.
+//! Per-database and per-shard statistics, with InfluxDB's names and tags.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,14 @@ use crate::config::Config;
 use crate::cores::Cores;
 use crate::meta::DatabaseInfo;
 
-/// Names of the statistics made here.
+/// The names of the statistics that this module produces.
 pub const NAMES: [&str; 4] = ["database", "shard", "tsm1_cache", "tsm1_filestore"];
 
-/// Databases that are asked about at once: there may be thousands, each with little to tell.
+/// The number of databases queried concurrently. There may be thousands, each with a small result.
 const DATABASES_AT_ONCE: usize = 64;
 
-/// Of all databases and shards, one database after the other; what a core cannot tell is left out.
+/// Returns the statistics of all databases and shards, grouped by database. Shards are omitted if their core
+/// returns an error.
 pub async fn statistics(cores: &Cores, config: &Config) -> Vec<Statistic> {
     let data = cores.view().current();
     let mut all = Vec::new();
@@ -47,7 +48,7 @@ async fn found(cores: &Cores, database: &DatabaseInfo) -> ShardsStats {
                 found.shards.extend(of_core.shards);
                 found.measurements.extend(of_core.measurements);
             }
-            Err(error) => tracing::warn!(%error, "shards without statistics"),
+            Err(error) => tracing::warn!(%error, "failed to collect shard statistics from a core"),
         }
     }
     found
@@ -61,7 +62,7 @@ fn of_database(database: &DatabaseInfo, found: &ShardsStats, config: &Config, al
         let mut most = 0;
         for group in policy.live_groups() {
             let known = || group.shards.iter().filter_map(|shard| by_shard.get(&shard.id).copied());
-            // Shards of a group have different series; groups mostly have the same ones.
+            // Shards in a group hold disjoint series, but different groups mostly hold the same ones.
             most = most.max(known().map(|stats| stats.series_now).sum::<u64>());
             for stats in known() {
                 shards.extend(of_shard(&database.name, &policy.name, stats, config));
@@ -127,7 +128,7 @@ mod tests {
     use crate::config::Effective;
     use crate::meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
-    /// Shards of groups that are live (or deleted).
+    /// Builds a retention policy from `(group ID, is live, shard IDs)` tuples.
     fn policy(name: &str, groups: &[(u64, bool, &[u64])]) -> Arc<RetentionPolicyInfo> {
         let shard = |id: &u64| ShardInfo { id: ShardId(*id), epoch: 0, owners: Vec::new() };
         let group = |(id, is_live, shards): &(u64, bool, &[u64])| {
@@ -198,14 +199,18 @@ mod tests {
         assert_eq!(all[0].tags, [("database", "db".to_owned())]);
         assert_eq!(all[0].values, [("numMeasurements", 3), ("numSeries", 30 + 300)]);
         let ids = all.iter().filter(|one| one.name == "shard").map(|one| one.tags[2].1.as_str());
-        assert_eq!(ids.collect::<Vec<_>>(), ["1", "2", "3", "4", "6"], "none of a deleted group");
+        assert_eq!(
+            ids.collect::<Vec<_>>(),
+            ["1", "2", "3", "4", "6"],
+            "shards of deleted groups are excluded"
+        );
     }
 
     #[test]
     fn a_shard_is_told_with_its_place_and_what_it_holds() {
         let all = told(PLAIN, ShardsStats { shards: vec![stats(6, 1)], ..ShardsStats::default() });
         let names: Vec<_> = all.iter().map(|one| one.name).collect();
-        assert_eq!(names, NAMES, "each with a name that can be asked for");
+        assert_eq!(names, NAMES, "NAMES should list every statistic");
         for one in &all[1..] {
             assert_eq!(one.key, format!("{}:/d/data/7/6:6", one.name));
             let tags = one.tags.iter().map(|(name, value)| format!("{name}={value}"));
@@ -214,7 +219,9 @@ mod tests {
                 "database=db engine=tsm1 id=6 path=/d/data/7/6 retentionPolicy=year walPath=/d/wal"
             );
         }
-        let [_, shard, cache, files] = all.as_slice() else { panic!("three of a shard") };
+        let [_, shard, cache, files] = all.as_slice() else {
+            panic!("expected three statistics for the shard")
+        };
         assert_eq!(
             shard.values,
             [
