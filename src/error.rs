@@ -1,20 +1,20 @@
-//! The errors a client can see: HTTP status and InfluxDB's exact text, once.
+//! Client-visible errors, each with an HTTP status and a message that matches InfluxDB's.
 
 use std::fmt;
 
 use tidemark_engine::Error as EngineError;
 use tidemark_net::Error as NetError;
 
-/// What a request is refused with.
+/// An error response to an API request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
     pub status: u16,
     pub text: String,
-    /// The same request may succeed after so many seconds.
+    /// If set, the client may retry the request after this many seconds.
     pub retry_after_seconds: Option<u32>,
 }
 
-/// Seconds a client is asked to wait when a pool or queue is full: snapshots and slow readers need about one.
+/// The retry delay when a pool or queue is full. Snapshots and slow readers free space in about a second.
 const RETRY_AFTER_SECONDS: u32 = 1;
 
 impl ApiError {
@@ -42,7 +42,7 @@ impl ApiError {
         Self::new(500, text)
     }
 
-    /// Overload: the commonest agent throws its data away on any 4xx and tries again on this.
+    /// Creates a retryable 503 error. Telegraf retries on this status, but drops its data on any 4xx.
     pub fn overload(text: impl Into<String>) -> Self {
         Self { retry_after_seconds: Some(RETRY_AFTER_SECONDS), ..Self::new(503, text) }
     }
@@ -73,7 +73,7 @@ impl From<NetError> for ApiError {
     }
 }
 
-/// What a core could not do with a write.
+/// Converts a storage engine error from a write.
 impl From<EngineError> for ApiError {
     fn from(error: EngineError) -> Self {
         match &error {

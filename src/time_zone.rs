@@ -1,7 +1,7 @@
-//! Time zones by name: the built-in rules, or the system's zone files where those are newer.
+//! Looks up time zones by name, in the built-in database or in the system's zone files if those are newer.
 //!
-//! A change of law comes to the system months before it comes to a release of this program. The files are read once, at the
-//! start ([`read_system`]); a newer set of them holds from the next start on.
+//! Operating systems usually get rule changes months before a Tidemark release does. The files are read once
+//! at startup ([`load_system_zones`]), so an update takes effect after a restart.
 
 mod file;
 
@@ -14,19 +14,19 @@ use chrono_tz::{IANA_TZDB_VERSION, Tz};
 
 use self::file::Rules;
 
-/// Where systems keep zone files. `ZONEINFO` names another folder, as for InfluxDB.
+/// The standard locations of zone files. As in InfluxDB, `ZONEINFO` can name another directory.
 const FOLDERS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/usr/share/lib/zoneinfo"];
 
-/// Largest file that is taken for a zone file; they have a few KiB.
+/// Larger files are ignored. Real zone files are a few KiB.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Folders below the first one: `America/Argentina`.
+/// The maximum depth of subdirectories such as `America/Argentina`.
 const DEPTH_MAX: usize = 3;
 
-/// The system's rules by name, if they are newer.
+/// The system's zones by name. Set only if they are newer than the built-in ones.
 static SYSTEM: OnceLock<HashMap<String, Rules>> = OnceLock::new();
 
-/// A known zone.
+/// A time zone from the built-in or the system database.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Zone {
     BuiltIn(Tz),
@@ -39,7 +39,7 @@ impl Zone {
         of_system.or_else(|| name.parse().ok().map(Self::BuiltIn))
     }
 
-    /// How many seconds the zone's clock is ahead of UTC at a time in seconds.
+    /// Returns the UTC offset in seconds at `time`, a Unix time in seconds.
     pub fn offset_at(self, time: i64) -> i64 {
         match self {
             Self::BuiltIn(zone) => {
@@ -50,8 +50,8 @@ impl Zone {
         }
     }
 
-    /// What UTC has when the zone's clock shows `local`. Twice there: the first time; never there: as if the clock had not
-    /// been changed yet.
+    /// Converts a local time to UTC. An ambiguous time resolves to its first occurrence. A nonexistent time
+    /// uses the offset from before the transition.
     pub fn to_utc(self, local: NaiveDateTime) -> NaiveDateTime {
         const DAY: i64 = 86_400;
         let seconds = local.and_utc().timestamp();
@@ -62,7 +62,7 @@ impl Zone {
     }
 }
 
-/// Reads the system's zones if they are newer than the built-in ones; their version then.
+/// Loads the system's zones and returns their version, if they are newer than the built-in ones.
 pub fn read_system(folder_named: Option<PathBuf>) -> Option<String> {
     let folders = folder_named.into_iter().chain(FOLDERS.map(PathBuf::from));
     let (folder, version) =
@@ -76,7 +76,7 @@ pub fn read_system(folder_named: Option<PathBuf>) -> Option<String> {
     Some(version)
 }
 
-/// Such as `2026a`. It stands in the first line of the text form of the rules, or in a file of its own.
+/// Reads the database version, such as `2026a`, from the first line of `tzdata.zi` or `+VERSION`.
 fn version_of(folder: &Path) -> Option<String> {
     let first_line = |name| {
         let text = std::fs::read(folder.join(name)).ok()?;
@@ -91,7 +91,7 @@ fn read_folder(folder: &Path, path: &str, depth: usize, zones: &mut HashMap<Stri
         let Ok(name) = entry.file_name().into_string() else { continue };
         let Ok(about) = std::fs::metadata(entry.path()) else { continue };
         if about.is_dir() {
-            // The same zones once more, the second time with leap seconds.
+            // `posix` and `right` duplicate the zones, the latter with leap seconds.
             if depth > 0 && !matches!(name.as_str(), "posix" | "right") {
                 read_folder(&entry.path(), &format!("{path}{name}/"), depth - 1, zones);
             }
@@ -108,7 +108,7 @@ fn read_folder(folder: &Path, path: &str, depth: usize, zones: &mut HashMap<Stri
 mod tests {
     use super::*;
 
-    /// The clock of a zone and UTC, both ways.
+    /// Checks that `local` converts to `utc`.
     fn check(zone: Zone, local: &str, utc: &str) {
         let time = |text: &str| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M").expect("a time");
         assert_eq!(zone.to_utc(time(local)), time(utc), "{local}");
@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn the_systems_files_say_what_the_built_in_rules_say() {
-        // Of the same version, where the system has any. Before 2000 systems differ in what they keep.
+        // This needs system files of the built-in version. Times before 2000 are skipped because systems
+        // differ in how much history they include.
         if version_of(Path::new(FOLDERS[0])).as_deref() != Some(IANA_TZDB_VERSION) {
             return;
         }

@@ -1,24 +1,25 @@
-//! A compiled zone file (RFC 9636): when the clock was changed, and the rule for all years after that.
+//! Parses TZif zone files (RFC 9636), which list UTC offset transitions and a rule for all later years.
 //!
-//!     header (44 bytes), data with times of 4 bytes, header, data with times of 8 bytes, "\n" rule "\n"
+//!     header (44 bytes), data with 4-byte times, header, data with 8-byte times, "\n" rule "\n"
 //!
-//! Files of version 1 end after the first data and are not read: no system has made them for twenty years.
+//! Version 1 files end after the first data block. They have been obsolete for twenty years and are not
+//! supported.
 
 const HEADER_BYTES: usize = 44;
 
-/// When a zone's clock is how far ahead of UTC, in seconds.
+/// A zone's UTC offsets over time, in seconds.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rules {
-    /// Before the first change.
+    /// The offset before the first transition.
     first: i64,
-    /// Times in UTC, ascending, and what holds from them on.
+    /// The Unix time and new offset of each transition, in ascending order.
     changes: Vec<(i64, i32)>,
-    /// Holds after the last change.
+    /// The rule that applies after the last transition.
     yearly: Option<Yearly>,
 }
 
 impl Rules {
-    /// `None`: this is no zone file.
+    /// Parses a TZif file. Returns `None` if it is invalid or unsupported.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         let (_, second) = Part::at(bytes, 4)?;
         let (part, footer) = Part::at(second, 8)?;
@@ -49,16 +50,16 @@ impl Rules {
     }
 }
 
-/// One of the two data blocks.
+/// One of the two TZif data blocks.
 struct Part<'a> {
     times: &'a [u8],
     kinds_of_times: &'a [u8],
-    /// Six bytes each: the offset, and what is not needed here.
+    /// Local time type records of six bytes each. Only the leading UTC offset is used.
     kinds: &'a [u8],
 }
 
 impl<'a> Part<'a> {
-    /// The block at the beginning of `bytes`, and what follows it.
+    /// Parses the header and block at the start of `bytes`, and returns the remaining bytes too.
     fn at(bytes: &'a [u8], time_bytes: usize) -> Option<(Self, &'a [u8])> {
         let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
         if !header.starts_with(b"TZif") || header[4] < b'2' {
@@ -77,7 +78,8 @@ impl<'a> Part<'a> {
     }
 }
 
-/// The text at a file's end: `EST5EDT,M3.2.0,M11.1.0`, or `<+03>-3` without summer time.
+/// The POSIX TZ string in the footer, such as `EST5EDT,M3.2.0,M11.1.0`, or `<+03>-3` without daylight saving
+/// time.
 #[derive(Debug, Clone, PartialEq)]
 struct Yearly {
     standard: i64,
@@ -91,7 +93,7 @@ struct Summer {
     end: Change,
 }
 
-/// A day of a year and the second of that day, by the clock that is changed.
+/// The day and time of an annual transition, in the local time in effect before it.
 #[derive(Debug, Clone, PartialEq)]
 struct Change {
     day: Day,
@@ -100,11 +102,11 @@ struct Change {
 
 #[derive(Debug, Clone, PartialEq)]
 enum Day {
-    /// Month, week (5: the last), day of the week from Sunday on.
+    /// Month, week (5 means the last) and weekday (0 is Sunday).
     Weekday(i64, i64, i64),
-    /// 1 to 365, without the 29th of February.
+    /// The day of the year from 1 to 365, never counting February 29.
     Julian(i64),
-    /// From 0 on.
+    /// The zero-based day of the year, counting February 29.
     Ordinal(i64),
 }
 
@@ -132,14 +134,14 @@ impl Yearly {
         let end = summer.end.time(year) - summer.offset;
         let is_summer = match begin < end {
             true => (begin..end).contains(&time),
-            // South of the equator it goes over the end of the year.
+            // In the southern hemisphere, daylight saving time spans the new year.
             false => !(end..begin).contains(&time),
         };
         if is_summer { summer.offset } else { self.standard }
     }
 }
 
-/// What stands behind a zone's short name: letters, or anything between `<` and `>`.
+/// Skips a zone abbreviation, which is either letters or any text between `<` and `>`.
 fn without_name(text: &str) -> Option<&str> {
     match text.strip_prefix('<') {
         Some(rest) => rest.split_once('>').map(|(_, rest)| rest),
@@ -147,7 +149,7 @@ fn without_name(text: &str) -> Option<&str> {
     }
 }
 
-/// `[+-]hours[:minutes[:seconds]]`, and what follows.
+/// Parses `[+-]hours[:minutes[:seconds]]` into seconds, and returns the remaining text too.
 fn seconds(text: &str) -> Option<(i64, &str)> {
     let (sign, text) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
@@ -182,7 +184,8 @@ impl Change {
         Some(Self { day, second })
     }
 
-    /// In seconds, by the clock before the change.
+    /// Returns the transition time in `year`, as seconds since the epoch in the local time in effect before
+    /// it.
     fn time(&self, year: i64) -> i64 {
         let day = match self.day {
             Day::Ordinal(day) => days_before(year, 1) + day,
@@ -204,7 +207,7 @@ fn is_leap(year: i64) -> bool {
     year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)
 }
 
-/// Days from 1970-01-01 to the first of a month.
+/// Returns the number of days from 1970-01-01 to the first day of the month.
 fn days_before(year: i64, month: i64) -> i64 {
     const BEFORE: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
     let last = year - 1;
@@ -242,7 +245,7 @@ mod tests {
         check("<-02>2<-01>,M3.5.0/-1,M10.5.0/0", JULY_2030, -1.0);
         check("EST5EDT,J60/0,J300/0", JULY_2030, -4.0);
         check("EST5EDT4,59/0,299", JANUARY_2030, -5.0);
-        // To the second: 2030-03-31 01:00 UTC.
+        // The transition is exactly at 2030-03-31 01:00 UTC.
         check("CET-1CEST,M3.5.0,M10.5.0/3", 1_901_149_199, 1.0);
         check("CET-1CEST,M3.5.0,M10.5.0/3", 1_901_149_200, 2.0);
         for rule in ["", "X", "EST5EDT", "EST5EDT,M13.1.0,M1.1.0", "EST5EDT,M3.2.0", "<x"] {
