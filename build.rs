@@ -44,18 +44,18 @@ fn git(arguments: &[&str]) -> Option<String> {
 
 fn compress_console() {
     println!("cargo::rerun-if-changed={FOLDER}");
-    let out = std::env::var_os("OUT_DIR").expect("cargo names the folder");
-    for file in fs::read_dir(FOLDER).expect("the console's files are committed").flatten() {
-        let bytes = fs::read(file.path()).expect("a file of the console");
+    let out = std::env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR");
+    for file in fs::read_dir(FOLDER).expect("failed to list the console's files").flatten() {
+        let bytes = fs::read(file.path()).expect("failed to read a console file");
         let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
-        gzip.write_all(&bytes).expect("into memory");
+        gzip.write_all(&bytes).expect("writing to a Vec cannot fail");
         let mut hasher = DefaultHasher::new();
         bytes.hash(&mut hasher);
-        let name = file.file_name().into_string().expect("a plain name");
+        let name = file.file_name().into_string().expect("console file names are UTF-8");
         let path = Path::new(&out).join(name);
-        fs::write(path.with_added_extension("gz"), gzip.finish().expect("into memory"))
-            .expect("it can be written");
+        fs::write(path.with_added_extension("gz"), gzip.finish().expect("writing to a Vec cannot fail"))
+            .expect("failed to write to OUT_DIR");
         fs::write(path.with_added_extension("etag"), format!("\"{:016x}\"", hasher.finish()))
-            .expect("it can be written");
+            .expect("failed to write to OUT_DIR");
     }
 }

@@ -1,13 +1,13 @@
-//! The configuration: InfluxDB's sections, key names and defaults, Tidemark's own beside them.
+//! Server configuration: InfluxDB's sections, keys and defaults, plus Tidemark's own.
 //!
-//! 1. `config/defaults.toml` names every key with its default: the one table of defaults.
-//! 2. A file is laid over it, whatever encoding and letter case it has. Keys that other releases of InfluxDB had stand in
-//!    `config/former.toml` and change nothing; a key in neither table is an error that names the nearest one.
-//! 3. The environment is laid over that (`TIDEMARK_HTTP_BIND_ADDRESS`, or `INFLUXDB_…`).
-//! 4. The result is read into [`Config`] and checked.
+//! 1. `config/defaults.toml` lists every key with its default.
+//! 2. The configuration file overrides the defaults. Keys are case-insensitive. Legacy InfluxDB keys, listed
+//!    in `config/former.toml`, are accepted and ignored. Any other key is an error.
+//! 3. Environment variables override the file (`TIDEMARK_HTTP_BIND_ADDRESS`, or `INFLUXDB_…`).
+//! 4. The result is deserialized into [`Config`] and validated.
 //!
-//! A new key is a line in `defaults.toml` and a field in `config/sections.rs`; what must hold of it stands in
-//! `config/check.rs`. A key that gets an effect moves out of `former.toml`.
+//! To add a key, add a line to `defaults.toml`, a field to `config/sections.rs` and any validation to
+//! `config/check.rs`. When a legacy key is implemented, remove it from `former.toml`.
 
 mod check;
 mod effective;
@@ -26,7 +26,7 @@ pub use secrets::Secrets;
 pub use sections::*;
 pub use value::{Duration, Size};
 
-/// What is wrong with a configuration, in a sentence.
+/// Describes an invalid configuration to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError(pub String);
 
@@ -40,12 +40,12 @@ impl std::error::Error for ConfigError {}
 
 type Result<T, E = ConfigError> = std::result::Result<T, E>;
 
-/// An address as configurations write it: `:8086` is every address of this machine, a name is asked for.
+/// Parses a configured address and resolves its host name. `:8086` means all interfaces.
 pub fn socket_address(text: &str) -> Result<std::net::SocketAddr> {
     use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
     let bad = |why: &str| ConfigError(format!("bad address {text:?}: {why}"));
     if let Some(port) = text.strip_prefix(':') {
-        let port = port.parse().map_err(|_| bad("no port number"))?;
+        let port = port.parse().map_err(|_| bad("invalid port number"))?;
         // Machines without IPv6 listen on IPv4 instead.
         let any = if Path::new("/proc/net/if_inet6").exists() {
             SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))
@@ -55,7 +55,7 @@ pub fn socket_address(text: &str) -> Result<std::net::SocketAddr> {
         return Ok(any);
     }
     let mut addresses = text.to_socket_addrs().map_err(|error| bad(&error.to_string()))?;
-    addresses.next().ok_or_else(|| bad("the name has no address"))
+    addresses.next().ok_or_else(|| bad("the host name did not resolve to an address"))
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! The server. Joins `engine` and `net`; tasks, clocks, policies and texts live here.
+//! The Tidemark server, built on the `engine` and `net` crates.
 //!
-//! Modules in floor order, lowest first: a module imports lower floors only.
+//! Modules are listed by layer, lowest first. A module may import only from lower layers.
 
 // These macros panic on a closed pipe; see the `print` module.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-/// The version of InfluxDB whose interface is spoken; clients decide by it what they may use.
+/// The InfluxDB version that the server reports. Clients use it to detect features.
 pub const INFLUXDB_VERSION: &str = "1.8.10";
 
 /// The Git branch and commit of this build, or "unknown" if it was not built from a checkout.

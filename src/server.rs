@@ -1,8 +1,9 @@
-//! The composition root: build, start order, stop order.
+//! Assembles the server and orders its startup and shutdown.
 //!
-//! Start: survey of the host → folders locked → addresses bound → one thread per core (catalogue on core 0, stores,
-//! replay) → listeners → ready. Stop: listeners → connections → services → stores → catalogue. The thread that calls
-//! [`run`] is the control thread: it waits for signals and for the cores.
+//! Startup inspects the host, locks the directories, binds addresses, starts one thread per core (which opens
+//! its store and replays the WAL; core 0 also opens the meta store), and then starts listening. Shutdown
+//! stops listeners, connections, services, stores and the meta store, in that order. The thread that calls
+//! [`run`] is the control thread, which waits for signals and for events from the cores.
 
 mod certificates;
 pub mod identity;
@@ -48,32 +49,32 @@ pub use resources::wals_replayed;
 use resources::{Folders, Resources};
 use signals::{Signals, Wish};
 
-/// A stop that takes longer is not waited for.
+/// Time limit for a clean shutdown, after which the process exits.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
-/// How long a start waits for an address that is still taken, and how often it looks.
+/// How long startup waits for an address that is in use, and how often it retries.
 const TAKEN_ADDRESS_WAIT_MAX: Duration = Duration::from_secs(3);
 const TAKEN_ADDRESS_RETRY: Duration = Duration::from_millis(20);
 
-/// The live WAL of a core: bounds the time a start takes.
+/// Maximum size of a core's live WAL. Bounds the replay time at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 
-/// Of a core's memory, what request bodies may take.
+/// Request bodies may use a core's memory divided by this number.
 const BODY_SHARE: u64 = 4;
 
-/// Where the process was started with.
+/// Command-line options of the server.
 #[derive(Debug, Default)]
 pub struct RunOptions {
     pub config: Option<PathBuf>,
     pub pidfile: Option<PathBuf>,
-    /// Instead of what the configuration says.
+    /// Overrides the configuration's `join`.
     pub join: Option<String>,
     pub hostname: Option<String>,
-    /// Serves one program alone, at this Unix socket, and ends with it.
+    /// Serves only the parent process, on this Unix socket, and exits when the parent does.
     pub receive: Option<PathBuf>,
 }
 
-/// Runs a node until a signal ends it. The error is a sentence for the operator.
+/// Runs a node until it receives a shutdown signal. Errors are messages for the operator.
 pub fn run(options: &RunOptions) -> Result<(), String> {
     let effective = Effective::load(options.config.as_deref(), |name| std::env::var(name).ok());
     let without_effect = effective.as_ref().map(Effective::without_effect).unwrap_or_default();
@@ -90,18 +91,21 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     }
     let recent = Recent::default();
     let log = log::start(&config.logging, recent.clone())
-        .map_err(|error| format!("cannot start the log: {error}"))?;
+        .map_err(|error| format!("failed to start logging: {error}"))?;
     if options.config.is_none() {
         tracing::info!("no configuration provided, using default settings");
     }
     if !without_effect.is_empty() {
-        tracing::warn!(keys = without_effect.join(", "), "set in the configuration, but without effect here");
+        tracing::warn!(
+            keys = without_effect.join(", "),
+            "ignoring configuration keys that have no effect in Tidemark"
+        );
     }
     examine(&config)?;
-    let signals = Signals::watch().map_err(|error| format!("signals: {error}"))?;
+    let signals = Signals::watch().map_err(|error| format!("failed to install signal handlers: {error}"))?;
     let pidfile = options.pidfile.as_deref().map(Pidfile::write).transpose()?;
     if let Some(version) = time_zone::read_system(std::env::var_os("ZONEINFO").map(PathBuf::from)) {
-        tracing::info!(version, "time zones are those of the system, which are newer than the built-in ones");
+        tracing::info!(version, "using the system time zone database, which is newer than the built-in one");
     }
 
     let host = host::survey();
@@ -127,14 +131,14 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let result = node.run(lines, access_log.as_ref(), signals);
     match &result {
         Ok(()) => tracing::info!("server shutdown completed"),
-        Err(error) => tracing::error!(%error, "server ended"),
+        Err(error) => tracing::error!(%error, "server stopped with an error"),
     }
     drop(pidfile);
     access_log.iter().chain([&log]).for_each(LineWriter::drain);
     result
 }
 
-/// The file for requests, if there is to be one. Where it cannot be opened they go where all else goes.
+/// Opens the access log file, if one is configured. If that fails, requests are logged to standard error.
 fn access_log(config: &Config) -> Option<LineWriter> {
     let path = Path::new(&config.http.access_log_path);
     if !config.http.log_enabled || path.as_os_str().is_empty() {
@@ -144,19 +148,20 @@ fn access_log(config: &Config) -> Option<LineWriter> {
         Ok(file) => Some(file),
         Err(error) => {
             let path = path.display();
-            tracing::error!(%path, %error, "the access log cannot be opened: requests go to standard error");
+            tracing::error!(%path, %error, "failed to open the access log; logging requests to standard error");
             None
         }
     }
 }
 
-/// Refuses what no machine could run with: `tidemarkd config` does not print it.
+/// Validates the TLS and listener settings that do not depend on the host. `tidemarkd config` also calls
+/// this.
 pub fn examine(config: &Config) -> Result<(), String> {
     tls::examine(&config.tls)?;
     inputs::examine(config)
 }
 
-/// What a node is made of, before it has cores.
+/// The state of a node before its cores start.
 struct Node<'a> {
     config: &'a Config,
     resources: &'a Resources,
@@ -165,7 +170,7 @@ struct Node<'a> {
     recent: Recent,
 }
 
-/// What all cores are told alike.
+/// Startup state shared by all cores.
 struct Common {
     certificates: Certificates,
     access: Access,
@@ -177,8 +182,8 @@ struct Common {
 }
 
 impl Node<'_> {
-    /// Starts the cores, and returns when they have ended. A signal ends a start, too, at any moment: nothing was taken
-    /// yet, and the next one begins anew.
+    /// Starts the cores and returns when they have stopped. A signal may abort startup at any point, which is
+    /// safe because no writes have been accepted yet.
     fn run(
         &self,
         access_lines: Option<flume::Sender<String>>,
@@ -195,7 +200,8 @@ impl Node<'_> {
         }
         if node_address.is_none() && !config.join.is_empty() {
             return Err(format!(
-                "a node that joins others needs its port for them: {} cannot be had",
+                "cannot join the cluster: failed to listen on bind-address {}; the cause is logged \
+                 at info level",
                 config.bind_address
             ));
         }
@@ -237,7 +243,7 @@ impl Node<'_> {
             Ok(false)
         };
         if !block_on(or(starting, ended))? {
-            tracing::info!("signal received during the start");
+            tracing::info!("signal received during startup; exiting");
             return Ok(());
         }
         if let Some(address) = node_address {
@@ -266,7 +272,7 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// What each core takes to its thread, and the way to give it orders.
+    /// Builds each core's startup state and the channel for sending it commands.
     fn lives(
         &self,
         sockets: Vec<Sockets>,
@@ -311,7 +317,8 @@ impl Node<'_> {
         Ok(lives.collect())
     }
 
-    /// One thread each. A core that cannot begin ends the start: the others would wait for it for ever.
+    /// Starts one thread per core. Fails if any core cannot start, because the others would wait for it
+    /// forever.
     fn start_cores(&self, lives: Vec<CoreLife>) -> Result<Vec<glommio::CoreThread<()>>, String> {
         let memlock = self.host.memlock_bytes / lives.len() as u64;
         let mut threads = Vec::with_capacity(lives.len());
@@ -329,7 +336,7 @@ impl Node<'_> {
         begun.collect()
     }
 
-    /// Returns when the process is asked to end.
+    /// Handles SIGHUP until a shutdown signal arrives.
     async fn follow_signals(
         &self,
         signals: &Signals,
@@ -337,9 +344,9 @@ impl Node<'_> {
         access_log: Option<&LineWriter>,
     ) -> Result<(), String> {
         while signals.next().await == Wish::Reopen {
-            tracing::info!("SIGHUP: logs and certificates are opened anew");
+            tracing::info!("SIGHUP received; reopening logs and reloading certificates");
             if let Some(Err(error)) = access_log.map(LineWriter::reopen) {
-                tracing::error!(%error, "the access log goes on in the old file");
+                tracing::error!(%error, "failed to reopen the access log; still writing to the old file");
             }
             match Certificates::read(self.config) {
                 Ok(certificates) => {
@@ -347,7 +354,9 @@ impl Node<'_> {
                         let _ = core.send(Order::Show(certificates.clone()));
                     }
                 }
-                Err(error) => tracing::error!(%error, "the old certificates stay in use"),
+                Err(error) => {
+                    tracing::error!(%error, "failed to reload certificates; still using the old ones")
+                }
             }
         }
         tracing::info!("signal received, initializing clean shutdown");
@@ -355,7 +364,8 @@ impl Node<'_> {
     }
 }
 
-/// Where writes for other nodes wait: beside the data, unless another folder is named and can be had.
+/// Returns the hinted handoff directory: the configured one if it can be created, otherwise the data
+/// directory.
 fn hints_folder(config: &Config, folders: &Folders) -> PathBuf {
     let named = &config.hinted_handoff.dir;
     if named.as_os_str().is_empty() {
@@ -364,7 +374,8 @@ fn hints_folder(config: &Config, folders: &Folders) -> PathBuf {
     match std::fs::create_dir_all(named) {
         Ok(()) => named.clone(),
         Err(error) => {
-            tracing::info!(folder = %named.display(), %error, "hints are kept beside the data");
+            let dir = named.display();
+            tracing::info!(%dir, %error, "failed to create hinted-handoff.dir; storing hints in data.dir");
             folders.data.clone()
         }
     }
@@ -394,8 +405,8 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
     }
 }
 
-/// Refuses an address that another process listens on. The kernel takes down the rings of a process that was killed a
-/// little after its end, and its sockets with them: a node that is started again at once has to wait for that.
+/// Retries `check` for up to `wait_max` while the address is in use. The kernel releases a killed process's
+/// io_uring instances and their sockets shortly after it exits, so an immediate restart has to wait.
 fn wait_until_free<A: Copy, T>(
     check: impl Fn(A) -> std::io::Result<T>,
     address: A,
@@ -412,7 +423,7 @@ fn wait_until_free<A: Copy, T>(
     }
 }
 
-/// Binds what every core listens on. Nothing listens yet: a node that replays must not keep clients waiting.
+/// Binds every core's sockets without listening yet, so that clients do not hang during WAL replay.
 fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
     let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
     let mut bound = None;
@@ -423,7 +434,7 @@ fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAdd
         let mut address = asked;
         for core in &mut sockets {
             let socket = uring::bind_tcp(address).map_err(told)?;
-            // Port 0: the first socket got one, the others take the same.
+            // With port 0, the other cores reuse the port assigned to the first socket.
             address = uring::local_address(&socket).map_err(told)?;
             core.http = Some(socket);
         }
@@ -436,7 +447,7 @@ fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAdd
         let mode = mode.unwrap_or(0o777);
         let bind = |path| uring::bind_unix(path, mode, group);
         let socket = wait_until_free(bind, path.as_path(), TAKEN_ADDRESS_WAIT_MAX);
-        // One core accepts and hands over to the others.
+        // Core 0 accepts connections and distributes them to the other cores.
         sockets[0].unix = Some(socket.map_err(|error| format!("{}: {error}", path.display()))?);
     }
     for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {
@@ -445,7 +456,7 @@ fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAdd
     Ok((sockets, bound))
 }
 
-/// Waits until every core has said `wanted`.
+/// Waits until every core has reported `wanted`. Returns an error if a core fails.
 async fn wait_for(events: &flume::Receiver<Event>, cores: usize, wanted: Event) -> Result<(), String> {
     let mut missing = cores;
     while missing > 0 {
@@ -453,13 +464,13 @@ async fn wait_for(events: &flume::Receiver<Event>, cores: usize, wanted: Event) 
             Ok(Event::Failed(error)) => return Err(error),
             Ok(event) if event == wanted => missing -= 1,
             Ok(_) => {}
-            Err(_) => return Err("a core ended early".to_owned()),
+            Err(_) => return Err("a core stopped unexpectedly".to_owned()),
         }
     }
     Ok(())
 }
 
-/// The end of a core that nobody asked for.
+/// Waits until a core fails and returns its error.
 async fn failure(events: &flume::Receiver<Event>) -> Result<(), String> {
     wait_for(events, usize::MAX, Event::Closed).await
 }

@@ -1,11 +1,11 @@
-//! What must hold of the values, section by section. All that does not is told at once.
+//! Validates configuration values and reports all errors together.
 
 use super::{Config, ConfigError, Result};
 
-/// As HS256 asks for.
+/// The minimum key length for HS256.
 const SHARED_SECRET_BYTES_MIN: usize = 32;
 
-/// What was found wrong.
+/// The validation errors found so far.
 #[derive(Default)]
 struct Problems(Vec<String>);
 
@@ -43,7 +43,7 @@ impl Config {
         );
     }
 
-    /// What runs every so often must not run all the time.
+    /// Checks that enabled periodic services have nonzero intervals.
     fn check_services(&self, problems: &mut Problems) {
         let (monitor, queries) = (&self.monitor, &self.continuous_queries);
         let (retention, precreation) = (&self.retention, &self.shard_precreation);
@@ -63,7 +63,7 @@ impl Config {
     }
 
     fn check_http(&self, problems: &mut Problems) {
-        // An empty one switches bearer tokens off; a short one can be guessed from any token.
+        // An empty secret disables bearer tokens. A short one could be brute-forced from any token.
         problems.must(
             matches!(self.http.shared_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
             "http.shared-secret must have at least 32 bytes, or tokens can be forged",
@@ -96,7 +96,7 @@ impl Config {
         );
         problems.must(
             self.nodes.certificate.as_os_str().is_empty() == self.nodes.ca.as_os_str().is_empty(),
-            "nodes.certificate and nodes.ca go together: who shows a certificate checks the others'",
+            "nodes.certificate and nodes.ca must be set together, because nodes authenticate each other",
         );
     }
 }

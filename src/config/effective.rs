@@ -1,4 +1,4 @@
-//! The keys and values in effect before they are read into [`Config`]: what `tidemarkd config` prints.
+//! The merged configuration before it is deserialized into [`Config`]. `tidemarkd config` prints it.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use super::layers::{lay_over, names_set};
 use super::secrets::{REDACTED, Secrets, is_secret};
 use super::{Config, ConfigError, Result, environment, layers, text};
 
-/// Where things are when there is no configuration file: all under `./data`, for this machine only.
+/// Settings used when there is no configuration file: store data under `./data` and listen on loopback.
 const WITHOUT_FILE: &str = r#"
 [meta]
 dir = "data/meta"
@@ -18,30 +18,31 @@ dir = "data"
 bind-address = "127.0.0.1:8086"
 "#;
 
-/// Sections that were called otherwise once.
+/// Renamed sections, as (old name, current name).
 pub const OLD_SECTIONS: [(&str, &str); 1] = [("cluster", "coordinator")];
 
-/// Keys of the table of defaults, or sections of it, that change nothing.
+/// Keys and sections in `defaults.toml` that are accepted but ignored.
 const WITHOUT_EFFECT: [&str; 2] = ["hinted-handoff.enabled", "anti-entropy."];
 
-/// Former keys that promise a protection this server does not give: it does not start while they are on.
+/// Legacy security settings that are not implemented, as (section, key, feature). Enabling one prevents
+/// startup.
 const PROTECTIONS: [(&str, &str, &str); 6] = [
-    ("meta", "ldap-allowed", "users of an LDAP server"),
+    ("meta", "ldap-allowed", "LDAP authentication"),
     ("meta", "ensure-fips", "FIPS 140"),
-    ("meta", "meta-tls-enabled", "TLS between nodes, which [nodes] certificate switches on"),
-    ("meta", "data-use-tls", "TLS between nodes, which [nodes] certificate switches on"),
-    ("coordinator", "https-enabled", "TLS between nodes, which [nodes] certificate switches on"),
-    ("authentication", "enabled", "authentication, which [http] auth-enabled switches on"),
+    ("meta", "meta-tls-enabled", "TLS between nodes (use [nodes] certificate instead)"),
+    ("meta", "data-use-tls", "TLS between nodes (use [nodes] certificate instead)"),
+    ("coordinator", "https-enabled", "TLS between nodes (use [nodes] certificate instead)"),
+    ("authentication", "enabled", "authentication (use [http] auth-enabled instead)"),
 ];
 
 pub struct Effective {
     keys: Table,
-    /// Keys of other releases, laid over their defaults there.
+    /// Legacy keys, merged over their defaults from `former.toml`.
     former: Table,
 }
 
 impl Effective {
-    /// Lays file and environment over the defaults. Without a file, everything is kept under `./data`.
+    /// Merges the file and the environment over the defaults. Without a file, data is stored under `./data`.
     pub fn load(file: Option<&Path>, environment: impl Fn(&str) -> Option<String>) -> Result<Self> {
         // The null device is the customary way to ask for defaults.
         let Some(path) = file.filter(|path| *path != Path::new("/dev/null")) else {
@@ -53,7 +54,7 @@ impl Effective {
         Self::from_text(&text, environment).map_err(|error| told(error.0))
     }
 
-    /// As [`load`](Self::load), from a text.
+    /// Merges TOML text and the environment over the defaults.
     pub fn from_text(text: &str, environment: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let (known, known_formerly) = (layers::defaults(), layers::former());
         let mut given: Table = text::parse(text)?;
@@ -64,14 +65,16 @@ impl Effective {
         let (mut keys, mut former) = (known.clone(), known_formerly.clone());
         let unknown = lay_over(&mut keys, given, &known, "", &mut problems);
         let mut unknown = lay_over(&mut former, unknown, &known_formerly, "", &mut problems);
-        // What else stands in a section that is no more is of no matter.
+        // Ignore unknown keys in sections that no longer exist.
         unknown.retain(|section, _| known.contains_key(section) || !known_formerly.contains_key(section));
         layers::tell_unknown(&unknown, &known, &known, "", &mut problems);
         environment::lay_over(&mut keys, &known, &environment, &mut problems);
         environment::lay_over(&mut former, &known_formerly, &environment, &mut problems);
         problems.extend(PROTECTIONS.iter().filter_map(|(section, key, what)| {
             let is_on = former.get(*section)?.get(key)?.as_bool()?;
-            is_on.then(|| format!("{section}.{key} promises {what}: switch it off to start without"))
+            is_on.then(|| {
+                format!("{section}.{key} is not supported and must be disabled: it does not enable {what}")
+            })
         }));
         problems.extend(secret_problems(&keys));
         if !problems.is_empty() {
@@ -80,8 +83,8 @@ impl Effective {
         Ok(Self { keys, former })
     }
 
-    /// As a file that can be fed back, sections, keys and what is said of them as in the table of defaults.
-    /// A redacted secret is refused when it is fed back.
+    /// Formats the configuration as a loadable file, with the order and comments of `defaults.toml`. Redacted
+    /// secrets are rejected when the file is loaded.
     pub fn to_text(&self, secrets: Secrets) -> String {
         let mut text = String::new();
         for (header, about, keys) in layers::outline() {
@@ -94,7 +97,7 @@ impl Effective {
                     text += &format!("\n{}\n", with_comment(header, about));
                 }
                 if keys.is_empty() {
-                    text += &toml::to_string(table).expect("what was read can be written");
+                    text += &toml::to_string(table).expect("parsed TOML can be serialized");
                 }
                 for (key, about) in &keys {
                     let is_hidden =
@@ -108,7 +111,7 @@ impl Effective {
         text
     }
 
-    /// Keys that were set to something else than their default and change nothing.
+    /// Returns the keys that are set to a non-default value but have no effect.
     pub fn without_effect(&self) -> Vec<String> {
         let mut names = names_set(&self.former, &layers::former(), "");
         let known = names_set(&self.keys, &layers::defaults(), "").into_iter();
@@ -116,7 +119,7 @@ impl Effective {
         names
     }
 
-    /// Reads and checks it.
+    /// Deserializes and validates the configuration.
     pub fn config(&self) -> Result<Config> {
         let one_line =
             |error: toml::de::Error| error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
@@ -144,7 +147,7 @@ fn with_comment(line: &str, comment: &str) -> String {
     if comment.is_empty() { line.to_owned() } else { format!("{line:<38} # {comment}") }
 }
 
-/// The section of that name, or the listeners.
+/// Returns the table at `path`, or all elements if it is an array of tables.
 fn tables<'a>(table: &'a Table, path: &str) -> Vec<&'a Table> {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     match table.get(name) {
@@ -155,7 +158,7 @@ fn tables<'a>(table: &'a Table, path: &str) -> Vec<&'a Table> {
     }
 }
 
-/// Gives a section its present name; where both stand in a file the present one's keys win.
+/// Renames a section. If the file has both names, keys under the new name take precedence.
 fn rename_section(given: &mut Table, old: &str, new: &str) {
     let Some(name) = given.keys().find(|name| name.eq_ignore_ascii_case(old)).cloned() else { return };
     let Some(section) = given.remove(&name) else { return };

@@ -1,4 +1,4 @@
-//! Values from the environment: `INFLUXDB_SECTION_KEY`, or `TIDEMARK_…`, which wins.
+//! Overrides from environment variables. `TIDEMARK_SECTION_KEY` takes precedence over `INFLUXDB_SECTION_KEY`.
 
 use toml::{Table, Value};
 
@@ -7,10 +7,11 @@ use super::layers::listener;
 use super::spellings::normalize;
 use super::value::parse_size;
 
-/// Prefixes of environment variables; the later wins.
+/// Environment variable prefixes, lowest precedence first.
 const PREFIXES: [&str; 2] = ["INFLUXDB", "TIDEMARK"];
 
-/// Lays what is set over `onto`. Listeners: `INFLUXDB_UDP_0_ENABLED` for one, `INFLUXDB_UDP_ENABLED` for all.
+/// Applies environment overrides to `onto`. `INFLUXDB_UDP_0_ENABLED` applies to one listener, and
+/// `INFLUXDB_UDP_ENABLED` to all UDP listeners.
 pub fn lay_over(
     onto: &mut Table,
     known: &Table,
@@ -41,7 +42,7 @@ struct Layer<'a, E> {
 }
 
 impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
-    /// `names` are the beginnings a variable may have for this table, the later winning.
+    /// Applies overrides to one table. `names` are its variable name prefixes, lowest precedence first.
     fn lay_over(&mut self, onto: &mut Table, known: &Table, names: &[String], path: &str) {
         for (key, default) in known {
             let names: Vec<String> =
@@ -78,7 +79,7 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
     }
 }
 
-/// A variable's text as the kind of value its default has.
+/// Parses a variable's value as the type of the key's default.
 fn read(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, String> {
     let (kind, value) = match default {
         Value::Boolean(_) => ("bool", truth(text).map(Value::Boolean)),
@@ -100,7 +101,7 @@ fn integer(text: &str) -> Option<i64> {
     }
 }
 
-/// As Go reads it, and YAML: compose files and charts write all of them.
+/// Parses a boolean in Go or YAML syntax. Compose files and Helm charts use both.
 fn truth(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "t" | "1" | "yes" | "on" => Some(true),

@@ -1,26 +1,28 @@
-//! Laying what a file says over a table of known keys.
+//! Merges a configuration file over a table of known keys.
 //!
-//! Both tables of known keys have the same form: a section is a table, a listener is a list with one element that shows its
-//! keys. A listener that no file names is there, switched off, so that the environment can switch it on.
+//! `defaults.toml` and `former.toml` have the same structure: a section is a table, and a listener is an
+//! array with one template element. A listener that the file omits is present but disabled, so that an
+//! environment variable can enable it.
 
 use toml::{Table, Value};
 
 use super::spellings::normalize;
 use super::value;
 
-/// Tables whose keys are the user's own.
+/// Tables with user-defined keys.
 const FREE_TABLES: [&str; 1] = ["http.headers"];
 
 const DEFAULTS: &str = include_str!("defaults.toml");
 
 pub fn defaults() -> Table {
-    DEFAULTS.parse().expect("the table of defaults is good TOML")
+    DEFAULTS.parse().expect("defaults.toml is valid TOML")
 }
 
-/// A header or a key, and what is said of it.
+/// A key and its comment.
 type Said = (&'static str, &'static str);
 
-/// The headers of the table of defaults with their keys, in its order. The first header is empty.
+/// Returns each header in `defaults.toml` with its comment and keys, in file order. The first header is
+/// empty.
 pub fn outline() -> Vec<(&'static str, &'static str, Vec<Said>)> {
     let mut outline = vec![("", "", Vec::new())];
     for line in DEFAULTS.lines() {
@@ -36,15 +38,16 @@ pub fn outline() -> Vec<(&'static str, &'static str, Vec<Said>)> {
 }
 
 pub fn former() -> Table {
-    include_str!("former.toml").parse().expect("the table of former keys is good TOML")
+    include_str!("former.toml").parse().expect("former.toml is valid TOML")
 }
 
-/// The listener of a table of known keys that shows what others may hold.
+/// Returns the template element if `known` is an array of listeners.
 pub fn listener(known: &Value) -> Option<&Table> {
     known.as_array()?.first()?.as_table()
 }
 
-/// Lays `given` over `onto` and returns what `known` has no place for. Letter case is of no matter, as in InfluxDB.
+/// Merges `given` into `onto` and returns the keys that are not in `known`. Keys are case-insensitive, as in
+/// InfluxDB.
 pub fn lay_over(
     onto: &mut Table,
     given: Table,
@@ -61,7 +64,7 @@ pub fn lay_over(
         };
         let full = format!("{path}{key}");
         if seen.contains(&key.as_str()) {
-            problems.push(format!("{full} stands there twice"));
+            problems.push(format!("{full} is set more than once"));
             continue;
         }
         seen.push(key);
@@ -94,7 +97,7 @@ pub fn lay_over(
     unknown
 }
 
-/// The listeners of a kind, and what is unknown of them.
+/// Merges each listener over `template`. Returns the merged listeners and their unknown keys.
 fn listeners(
     value: Value,
     template: &Table,
@@ -103,7 +106,7 @@ fn listeners(
 ) -> (Vec<Value>, Vec<Value>) {
     let elements = match value {
         Value::Array(elements) => elements,
-        // The older form: one table instead of a list of them.
+        // Older files have a single table instead of an array of tables.
         single => vec![single],
     };
     let (mut laid, mut unknown) = (Vec::new(), Vec::new());
@@ -112,7 +115,7 @@ fn listeners(
             problems.push(format!("{full} must be a section: [[{full}]]"));
             continue;
         };
-        // Nothing said asks for the default, as in InfluxDB.
+        // An empty or zero value selects the default, as in InfluxDB.
         element.retain(|key, value| value.is_bool() || !is_off(value, template.get(key)));
         let mut listener = template.clone();
         let rest = lay_over(&mut listener, element, template, &format!("{full}."), problems);
@@ -128,7 +131,7 @@ fn time(value: &Value) -> Option<u64> {
     value.as_str().and_then(|text| value::parse_duration(text).ok())
 }
 
-/// False, nothing, or no time where a time belongs.
+/// Returns whether a value is false, zero, empty, or a zero duration for a duration key.
 fn is_off(value: &Value, known: Option<&Value>) -> bool {
     match value {
         Value::Boolean(is_on) => !is_on,
@@ -139,7 +142,7 @@ fn is_off(value: &Value, known: Option<&Value>) -> bool {
     }
 }
 
-/// Names of keys in `set` that are on, and not as `known` has them.
+/// Returns the keys in `set` whose values are neither zero nor the default from `known`.
 pub fn names_set(set: &Table, known: &Table, path: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in set {
@@ -150,7 +153,7 @@ pub fn names_set(set: &Table, known: &Table, path: &str) -> Vec<String> {
             }
             (Value::Table(set), _) if set.is_empty() => {}
             (Value::Array(set), Some(known)) if listener(known).is_some() => {
-                let template = listener(known).expect("just seen");
+                let template = listener(known).expect("checked by the match guard");
                 for element in set.iter().filter_map(Value::as_table) {
                     names.extend(names_set(element, template, &format!("{full}.")));
                 }
@@ -166,12 +169,12 @@ pub fn names_set(set: &Table, known: &Table, path: &str) -> Vec<String> {
     names
 }
 
-/// "1m" is "1m0s".
+/// Compares two values. Durations are compared by length, so "1m" equals "1m0s".
 fn is_same(one: &Value, other: &Value) -> bool {
     one == other || time(one).is_some_and(|one| time(other) == Some(one))
 }
 
-/// A sentence for each key nobody knows, with the nearest one in its section.
+/// Adds an error for each unknown key, suggesting the closest known key.
 pub fn tell_unknown(
     unknown: &Table,
     known: &Table,
@@ -185,7 +188,7 @@ pub fn tell_unknown(
                 tell_unknown(inner, known, sections, &format!("{path}{name}."), problems);
             }
             (Value::Array(elements), Some(known)) if listener(known).is_some() => {
-                let template = listener(known).expect("just seen");
+                let template = listener(known).expect("checked by the match guard");
                 for element in elements.iter().filter_map(Value::as_table) {
                     tell_unknown(element, template, sections, &format!("{path}{name}."), problems);
                 }
@@ -198,7 +201,7 @@ pub fn tell_unknown(
     }
 }
 
-/// The known key with the nearest name, else one of that very name in another section.
+/// Returns the most similar key in this section, or else a key with the same name in another section.
 fn nearest(name: &str, known: &Table, sections: &Table, path: &str) -> Option<String> {
     let name = name.to_ascii_lowercase().replace('_', "-");
     let near = known

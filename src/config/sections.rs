@@ -1,4 +1,4 @@
-//! The sections, each a struct with the keys of `defaults.toml`.
+//! One struct per configuration section, with the keys of `defaults.toml`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::value::{Duration, Size};
 
-/// The effective configuration, checked.
+/// The validated configuration.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Config {
@@ -38,7 +38,7 @@ pub struct Config {
     pub opentsdb: Vec<OpenTsdb>,
 }
 
-/// One section: a struct with the keys of the file.
+/// Defines the struct for one section.
 macro_rules! section {
     ($(#[$doc:meta])* $name:ident { $($field:ident: $type:ty,)* }) => {
         $(#[$doc])*
@@ -57,12 +57,12 @@ section! { Data {
 } }
 
 section! {
-    /// How the machine is used. Zero asks for the default that fits it.
+    /// CPU, memory and storage settings. Zero selects a default suited to the host.
     Engine { cores: usize, memory: Size, slices: u32, cold_codec: String, scrub_interval: Duration, }
 }
 
 section! {
-    /// What lets other nodes in.
+    /// Authentication between nodes.
     Nodes { shared_secret: String, certificate: PathBuf, private_key: PathBuf, ca: PathBuf, }
 }
 

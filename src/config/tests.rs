@@ -1,4 +1,4 @@
-//! Texts in, effective values or errors out.
+//! Tests of configuration parsing and validation.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,10 +27,7 @@ fn the_table_of_defaults_reads_into_the_config() {
     assert_eq!(config.http.bind_address, ":8086");
     assert_eq!(config.coordinator.write_timeout.std(), std::time::Duration::from_secs(10));
     assert_eq!(config.data.cache_max_memory_size, Size(1 << 30));
-    assert!(
-        config.udp.iter().all(|listener| !listener.enabled),
-        "a listener is on only when somebody says so"
-    );
+    assert!(config.udp.iter().all(|listener| !listener.enabled), "listeners are disabled by default");
 }
 
 #[test]
@@ -73,7 +70,7 @@ fn an_unknown_key_names_the_nearest_one() {
         &format!("{MINIMAL}[http]\nquery-timeout = \"1m\"\n"),
         "unknown key http.query-timeout, did you mean coordinator.query-timeout?",
     );
-    // All at once, and former keys beside them are none.
+    // All errors are reported together. Legacy keys are not errors.
     check_error(
         &format!(
             "{MINIMAL}lease-duration = \"1m\"\n[admin]\nenabled = true\n[subsciber]\nenabled = true\n[[JMX]]\nport = 1\n[http]\nrealms = \"x\"\n"
@@ -99,7 +96,7 @@ fn what_must_be_there_and_what_is_not_built_is_told() {
     check_error(&format!("{MINIMAL}[http]\nmax-body-size = true\n"), "max-body-size");
     check_error(&format!("{MINIMAL}[http]\nshared-secret = \"short\"\n"), "at least 32 bytes");
     check_error(&format!("{MINIMAL}[nodes]\nshared-secret = \"short\"\n"), "nodes.shared-secret must have");
-    check_error(&format!("{MINIMAL}[nodes]\ncertificate = \"c.pem\"\n"), "nodes.ca go together");
+    check_error(&format!("{MINIMAL}[nodes]\ncertificate = \"c.pem\"\n"), "nodes.ca must be set together");
 }
 
 #[test]
@@ -127,7 +124,7 @@ fn the_environment_is_laid_over_the_file() {
     assert!(config.udp.iter().all(|one| one.enabled));
     assert_eq!((config.udp[0].database.as_str(), config.udp[1].database.as_str()), ("udp", "other"));
     assert_eq!(config.http.access_log_status_filters, ["4xx", "5xx"]);
-    assert_eq!(config.coordinator.write_timeout.0, 3_000_000_000, "the older name of the section");
+    assert_eq!(config.coordinator.write_timeout.0, 3_000_000_000, "[cluster] is an alias of [coordinator]");
     let error = load(MINIMAL, &[("INFLUXDB_HTTP_AUTH_ENABLED", "maybe")]).unwrap_err();
     assert_eq!(
         error.0,
@@ -234,7 +231,7 @@ fn no_key_has_an_effect_and_none() {
 fn a_promise_of_protection_that_is_not_kept_ends_the_start() {
     check_error(
         "[meta]\ndir = \"m\"\nldap-allowed = true\n[data]\ndir = \"d\"\n",
-        "meta.ldap-allowed promises",
+        "meta.ldap-allowed is not supported",
     );
     check_error(&format!("{MINIMAL}[cluster]\nhttps-enabled = true\n"), "TLS between nodes");
     assert!(load(&format!("{MINIMAL}[cluster]\nhttps-enabled = false\n"), &[]).is_ok());
@@ -307,9 +304,9 @@ fn a_file_is_read_whatever_editor_saved_it() {
     }
     assert_eq!(
         text::text_of(b"a = 1\nb = \"# \xe9\"\n").unwrap_err(),
-        "line 2: letters that are not UTF-8: save the file as UTF-8"
+        "line 2: invalid UTF-8; save the file as UTF-8"
     );
-    check_error("[http]\nrealm\u{a0}= \"x\"\n", "line 2, `realm\u{a0}= \"x\"`: there is a no-break space");
-    check_error("[http]\nrealm = \u{201c}x\u{201d}\n", "the quotes must be plain ones");
-    check_error("[http]\nrealm = \"x\"\nREALM = \"y\"\n", "http.realm stands there twice");
+    check_error("[http]\nrealm\u{a0}= \"x\"\n", "line 2, `realm\u{a0}= \"x\"`: found a non-breaking space");
+    check_error("[http]\nrealm = \u{201c}x\u{201d}\n", "found typographic quotes");
+    check_error("[http]\nrealm = \"x\"\nREALM = \"y\"\n", "http.realm is set more than once");
 }

@@ -1,22 +1,22 @@
-//! From the bytes of a file to its keys, whatever editor saved it.
+//! Decodes and parses a configuration file, accepting common encodings and line endings.
 
 use toml::Table;
 
 use super::secrets::redact_line;
 use super::{ConfigError, Result};
 
-/// The text of a file: UTF-8 or UTF-16, with a byte order mark or without. In comments any bytes may stand.
+/// Decodes UTF-8 or UTF-16, with or without a byte order mark. Comments may contain invalid UTF-8.
 pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes)?,
         [0xef, 0xbb, 0xbf, rest @ ..] => narrow(rest)?,
-        // No configuration begins with a character beyond Latin, and none holds a zero.
+        // A configuration starts with a Latin character and contains no NUL, so a zero byte indicates UTF-16.
         [first, 0, ..] if *first != 0 => wide(bytes, u16::from_le_bytes)?,
         [0, second, ..] if *second != 0 => wide(bytes, u16::from_be_bytes)?,
         _ => narrow(bytes)?,
     };
-    // The line ends of old Macs, and the mark that some editors of DOS put at the end.
+    // Accept classic Mac OS line endings and the DOS end-of-file marker.
     let text = if text.contains('\n') { text } else { text.replace('\r', "\n") };
     Ok(text.trim_end_matches(['\u{1a}', '\0']).to_owned())
 }
@@ -34,13 +34,13 @@ fn narrow(bytes: &[u8]) -> Result<String, String> {
     }
     for (at, line) in bytes.split(|&byte| byte == b'\n').enumerate() {
         if std::str::from_utf8(&line[..comment_at(line)]).is_err() {
-            return Err(format!("line {}: letters that are not UTF-8: save the file as UTF-8", at + 1));
+            return Err(format!("line {}: invalid UTF-8; save the file as UTF-8", at + 1));
         }
     }
     Ok(String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// Where the comment of a line begins; its end if it has none.
+/// Returns the offset of the line's comment, or the line's length if it has none.
 fn comment_at(line: &[u8]) -> usize {
     let mut quote = None;
     for (at, &byte) in line.iter().enumerate() {
@@ -54,16 +54,19 @@ fn comment_at(line: &[u8]) -> usize {
     line.len()
 }
 
-/// Letters that look like others, and what they should be.
+/// Characters that are easily mistaken for ASCII, and the error message for each group.
 const LOOKALIKES: [(&[char], &str); 2] = [
-    (&['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}'], "the quotes must be plain ones: \"…\""),
-    (&['\u{a0}', '\u{2007}', '\u{202f}', '\u{3000}'], "there is a no-break space in it, write a plain one"),
+    (
+        &['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}'],
+        "found typographic quotes; use ASCII quotes",
+    ),
+    (&['\u{a0}', '\u{2007}', '\u{202f}', '\u{3000}'], "found a non-breaking space; use an ASCII space"),
 ];
 
-/// Of a line in an error.
+/// Maximum number of characters of a line to quote in an error.
 const LINE_SHOWN_MAX: usize = 60;
 
-/// The keys of a text; an error names the line in one sentence.
+/// Parses TOML. An error is a single line that quotes the offending input.
 pub fn parse(text: &str) -> Result<Table> {
     text.parse().map_err(|error: toml::de::Error| {
         let at = error.span().map_or(0, |span| span.start.min(text.len()));

@@ -2,11 +2,11 @@
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 
-/// Bytes: a number, or a number with k, m or g (powers of 1024).
+/// A size in bytes, written as a number with an optional suffix k, m or g (powers of 1024).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Size(pub u64);
 
-/// A span of time: `1h30m`, `10s`, `500ms`; nanoseconds.
+/// A duration in nanoseconds, written as `1h30m`, `10s` or `500ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Duration(pub u64);
 

@@ -1,4 +1,4 @@
-//! The certificates a core shows its clients. SIGHUP brings new ones; connections that are open keep theirs.
+//! The listeners' TLS certificates. SIGHUP reloads them without affecting open connections.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,10 +10,10 @@ use crate::config::Config;
 
 type Tls = Option<Arc<rustls::ServerConfig>>;
 
-/// Read from the files once for all cores.
+/// Certificates loaded once and shared by all cores.
 #[derive(Clone, Default)]
 pub struct Certificates {
-    /// Serves HTTPS instead of HTTP.
+    /// Set if HTTPS is enabled.
     http: Tls,
     inputs: InputTls,
 }
@@ -24,7 +24,7 @@ impl Certificates {
     }
 }
 
-/// Those in use on a core.
+/// The certificates that a core currently presents to clients.
 #[derive(Clone)]
 pub struct Shown(Rc<RefCell<Certificates>>);
 
@@ -41,12 +41,12 @@ impl Shown {
         self.0.borrow().http.clone()
     }
 
-    /// Of a `[[tcp]]` section, by its position.
+    /// Returns the TLS configuration of the `[[tcp]]` section at `position`.
     pub fn tcp(&self, position: usize) -> Tls {
         self.0.borrow().inputs.tcp.get(position).cloned().flatten()
     }
 
-    /// Of an `[[opentsdb]]` section, by its position.
+    /// Returns the TLS configuration of the `[[opentsdb]]` section at `position`.
     pub fn opentsdb(&self, position: usize) -> Tls {
         self.0.borrow().inputs.opentsdb.get(position).cloned().flatten()
     }

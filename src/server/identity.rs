@@ -1,7 +1,7 @@
-//! Who this node is: `node` in its data folder, a journal of one record.
+//! The node's persistent identity, stored as a single-record journal in `node` under the data directory.
 //!
-//! The random token is there before anybody is asked for an id: whoever has it gets the same id again. Names and addresses
-//! may change with every start; this does not.
+//! The random token is saved before the node asks to join, and the cluster always maps the same token to the
+//! same node ID. The identity therefore survives changes of host name and address.
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
@@ -11,20 +11,20 @@ use tidemark_engine::{Error, Result, coded_struct};
 
 const FOLDER: &str = "node";
 
-/// Lives as long as the data folder.
+/// Identifies a node for the lifetime of its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     pub token: u64,
-    /// 0 until it belongs to one; then for ever the same.
+    /// The cluster ID, or 0 until the node belongs to a cluster.
     pub cluster: u64,
-    /// 0 until the cluster has given it.
+    /// The node ID, or 0 until the cluster assigns one.
     pub node: NodeId,
 }
 
 coded_struct!(Identity { token, cluster, node });
 
 impl Identity {
-    /// What the folder says; `None`: it is new, or of a release before the cluster.
+    /// Loads the identity. Returns `None` if the directory is new or predates cluster support.
     pub async fn load<D: Disk>(disk: &D) -> Result<Option<Self>> {
         let mut found = None;
         let take = |offset, body: &[u8]| {
@@ -38,7 +38,7 @@ impl Identity {
         Ok(found)
     }
 
-    /// Durable when it answers.
+    /// Saves the identity. It is durable when this returns.
     pub async fn save<D: Disk>(&self, disk: &D) -> Result<()> {
         let options = JournalOptions::growing();
         let (journal, _) = Journal::open(disk.clone(), FOLDER, options, |_, _| Ok(())).await?;

@@ -1,4 +1,5 @@
-//! Listeners beside HTTP: bound by the control thread, served on every core.
+//! The TCP, UDP, Graphite, OpenTSDB and collectd listeners. The control thread binds them and every core
+//! serves them.
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
@@ -29,28 +30,28 @@ use crate::meta::{Command, Privilege};
 use crate::runtime::Priority;
 use crate::write::Consistency;
 
-/// After an accept that failed: the process may be out of descriptors.
+/// Delay after a failed accept, since the process may be out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Bound sockets of one core, by position of their sections.
+/// One core's bound sockets, each with the index of its configuration section.
 #[derive(Default)]
 pub struct InputSockets {
     tcp: Vec<(usize, OwnedFd)>,
     udp: Vec<(usize, OwnedFd)>,
-    /// TCP or UDP, as the section says.
+    /// TCP or UDP, depending on the section's `protocol`.
     graphite: Vec<(usize, OwnedFd)>,
     opentsdb: Vec<(usize, OwnedFd)>,
     collectd: Vec<(usize, OwnedFd, collectd::Settings)>,
 }
 
-/// By position of the sections.
+/// TLS configurations, indexed by configuration section.
 #[derive(Clone, Default)]
 pub struct InputTls {
     pub tcp: Vec<Option<Arc<rustls::ServerConfig>>>,
     pub opentsdb: Vec<Option<Arc<rustls::ServerConfig>>>,
 }
 
-/// What the listeners of a core count.
+/// Collects statistics from a core's listeners.
 #[derive(Default)]
 pub struct Listeners(RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>);
 
@@ -64,7 +65,7 @@ impl Listeners {
     }
 }
 
-/// Refuses values that a listener which is switched on cannot have.
+/// Validates the settings of enabled listeners.
 pub fn examine(config: &Config) -> Result<(), String> {
     for section in config.tcp.iter().filter(|section| section.enabled) {
         precision(&section.precision)?;
@@ -91,7 +92,7 @@ fn is_tcp(section: &config::Graphite) -> Result<bool, String> {
     }
 }
 
-/// Binds what is switched on, once for every core.
+/// Binds one socket per core for each enabled listener.
 pub fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> {
     let mut all: Vec<InputSockets> = (0..cores).map(|_| InputSockets::default()).collect();
     let tcp = |address: &str| bind_all(address, cores, true, 0);
@@ -125,7 +126,10 @@ pub fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> 
 
 fn collectd_settings(section: &config::Collectd) -> Result<collectd::Settings, String> {
     let types = types(Path::new(&section.typesdb)).map_err(|error| {
-        format!("collectd.typesdb {}: {error}; it is collectd's list of types, types.db", section.typesdb)
+        format!(
+            "failed to read collectd.typesdb {}: {error}; set it to the path of collectd's types.db",
+            section.typesdb
+        )
     })?;
     Ok(collectd::Settings { types, joins: joins(section)?, protection: protection(section)? })
 }
@@ -153,17 +157,17 @@ fn protection(section: &config::Collectd) -> Result<Protection, String> {
     match users.map_err(told) {
         Ok(users) => Ok(Protection { level, users }),
         Err(error) if level > Level::None => Err(error),
-        // Plain data needs no users. The file of the default may be another program's, and not for our eyes.
+        // Unsigned data needs no users, and the default file may belong to another program and be unreadable.
         Err(error) => {
             if is_there {
-                tracing::warn!(%error, "signed and encrypted collectd data is not taken");
+                tracing::warn!(%error, "failed to load the auth file; rejecting signed and encrypted collectd data");
             }
             Ok(Protection::default())
         }
     }
 }
 
-/// Reads a file of types, or all files of a folder.
+/// Reads a types.db file, or every file in a directory.
 fn types(path: &Path) -> std::io::Result<Types> {
     let mut all = Types::default();
     if !path.is_dir() {
@@ -189,7 +193,7 @@ fn bind_all(address: &str, cores: usize, is_tcp: bool, read_buffer: usize) -> Re
     for _ in 0..cores {
         let socket = if is_tcp { uring::bind_tcp(address) } else { uring::bind_udp(address, read_buffer) };
         let socket = socket.map_err(told)?;
-        // Port 0: the first socket got one, the others take the same.
+        // With port 0, the other cores reuse the port assigned to the first socket.
         address = uring::local_address(&socket).map_err(told)?;
         sockets.push(socket);
     }
@@ -200,7 +204,7 @@ fn templates(section: &config::Graphite) -> Result<Templates, String> {
     Templates::new(&section.templates, &section.tags, &section.separator)
 }
 
-/// Starts this core's part of every listener.
+/// Starts every enabled listener on this core.
 pub fn start(
     http: &Rc<Http>,
     config: &Config,
@@ -467,12 +471,12 @@ fn of_batches(counters: &BatchCounters) -> [(&'static str, u64); 3] {
     ]
 }
 
-/// A level as configurations write it; empty is the default.
+/// Parses a configured consistency level. An empty string selects the default.
 fn consistency(level: &str) -> Result<Consistency, String> {
     Consistency::from_token(level).ok_or_else(|| format!("unknown consistency-level {level:?}"))
 }
 
-/// A listener's senders cannot make their database.
+/// Creates a listener's database if it is missing, because the listener's clients cannot.
 fn make_database(http: &Rc<Http>, name: &str) {
     let cores = http.cores.clone();
     if cores.this() != 0 || cores.view().current().database(name).is_some() {
@@ -481,12 +485,12 @@ fn make_database(http: &Rc<Http>, name: &str) {
     let command = Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true };
     http.cores.runtime().spawn(Priority::Control, async move {
         if let Err(error) = cores.propose(command).await {
-            tracing::warn!(%error, "the database of a listener was not made");
+            tracing::warn!(%error, "failed to create the listener's database");
         }
     });
 }
 
-/// Users are those of HTTP; they need the right to write to the listener's database.
+/// Returns a login check that uses the HTTP users and requires write privilege on `database`.
 fn login_of(http: &Rc<Http>, database: &str) -> login::Check {
     let (http, database) = (Rc::clone(http), database.to_owned());
     Rc::new(move |user, password| {
@@ -505,10 +509,10 @@ fn login_of(http: &Rc<Http>, database: &str) -> login::Check {
 }
 
 fn precision(token: &str) -> Result<Precision, String> {
-    Precision::from_token(token).ok_or_else(|| format!("invalid precision {token:?} of a listener"))
+    Precision::from_token(token).ok_or_else(|| format!("invalid listener precision {token:?}"))
 }
 
-/// Accepts connections until the end; each is served by a task of its own.
+/// Accepts connections until shutdown and serves each in its own task.
 fn accept<F>(
     http: &Rc<Http>,
     socket: OwnedFd,
@@ -539,7 +543,7 @@ where
                     Err(error) => Err(error),
                 };
                 if let Err(error) = served {
-                    tracing::debug!(%error, "a sender is gone");
+                    tracing::debug!(%error, "listener connection failed");
                 }
             });
         }

@@ -1,10 +1,10 @@
-//! How a node comes by its catalogue: it founds a cluster, joins one, or is back.
+//! Obtains the cluster metadata at startup by bootstrapping, joining or rejoining a cluster.
 //!
-//! 1. A node that was alone, or has nothing and is told to join nobody, is a cluster of one.
-//! 2. One that joins asks the addresses it was given, one after the other, until a member makes it one; then it waits for the
-//!    catalogue. Its folders hold no database, or are this cluster's: the sweep of a start would take a stranger's catalogue for
-//!    its own and remove data.
-//! 3. A member that is back serves from its own copy at once, and tells the others where it is now.
+//! 1. A standalone node, or a new node with no `join` addresses, forms a single-node cluster.
+//! 2. A joining node tries each address until a member admits it, then waits for the metadata. Its
+//!    directories must hold no databases or belong to this cluster. Otherwise the startup cleanup would
+//!    delete data that the cluster's metadata does not list.
+//! 3. A restarted member serves from its local metadata immediately and announces its current address.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -21,40 +21,40 @@ use crate::cores::start;
 use crate::meta::{Beginning, Command, Data, Link, MetaError, MetaStore, NoLink, NodeInfo};
 use crate::runtime::{Priority, Runtime};
 
-/// A node that joins is started again by whoever watches over it when so long no member took it.
+/// Time limit for joining. The node then exits, so that its supervisor can restart it.
 const JOIN_MAX: Duration = Duration::from_secs(60);
 
-/// One member's answer: it has to ask the leader, who may just be elected.
+/// Timeout of one join RPC. The member forwards it to the leader, which may require an election.
 const ANSWER_MAX: Duration = Duration::from_secs(12);
 
-/// Why a node ends that serves what it has, though others have taken its place.
-const DROPPED: &str = "the cluster has dropped this node: it can join with empty folders";
+/// The error with which a restarted node exits if it is no longer a member.
+const DROPPED: &str = "this node was removed from the cluster; to rejoin, start it with empty directories";
 
-/// Between two rounds over the addresses.
+/// Delay between passes over the join addresses.
 const JOIN_AGAIN: Duration = Duration::from_millis(500);
 
-/// A member that is back waits so long for the others' word on whether its catalogue is theirs.
+/// How long a restarted member waits for confirmation that its metadata is up to date.
 const CURRENT_MAX: Duration = Duration::from_secs(1);
 
-/// What this start of the node says of itself.
+/// The addresses, roles and core count that this node advertises.
 #[derive(Debug, Clone)]
 pub struct About {
     pub http_address: String,
-    /// Where other nodes reach it.
+    /// The RPC address.
     pub tcp_address: String,
     pub is_meta: bool,
     pub is_data: bool,
     pub cores: u32,
 }
 
-/// Other nodes, as far as core 0 needs them to begin.
+/// The cluster connections that core 0 needs during startup.
 pub struct Neighbours {
     pub nodes: Rc<dyn Nodes>,
-    /// Where members are, at least one of them; empty: nobody is to be joined.
+    /// Addresses of existing members. Empty if the node is not configured to join a cluster.
     pub join: Vec<String>,
-    /// Who answers the others for the catalogue, as soon as there is one.
+    /// The handler for metadata RPCs, set once the meta store is open.
     pub calls: Rc<OnceCell<Rc<CatalogueCalls>>>,
-    /// Told why this node may not go on: it was dropped while it was away.
+    /// Called with an error message if this node was removed from the cluster while it was down.
     pub dropped: Rc<dyn Fn(String)>,
 }
 
@@ -64,7 +64,7 @@ fn told(error: tidemark_engine::Error) -> String {
     error.to_string()
 }
 
-/// Opens the catalogue and answers with what all cores begin.
+/// Opens the meta store and returns it with the initial state for all cores.
 pub async fn begin<D: Disk>(
     runtime: &Runtime,
     meta_disk: D,
@@ -84,14 +84,14 @@ pub async fn begin<D: Disk>(
         tracing::warn!(
             file,
             offset,
-            "the catalogue's last record is cut: a command under way when the server stopped, not answered"
+            "ignoring a torn record at the end of the metadata journal; it was never acknowledged"
         );
     }
     if joins && meta.is_alone() {
         if !meta.current().databases.is_empty() {
             return Err(FOREIGN_DATA.to_owned());
         }
-        // It was a cluster of its own, with nothing in it.
+        // The node was an empty single-node cluster, so its metadata can be discarded.
         meta.close().await.map_err(told)?;
         let opened = MetaStore::open(meta_disk, "journal", Beginning::Anew, link, runtime).await;
         (meta, _) = opened.map_err(told)?;
@@ -117,7 +117,7 @@ pub async fn begin<D: Disk>(
     Ok((meta, start::Beginning { node: known.node, data, is_current }))
 }
 
-/// Who the node is, or is to become.
+/// Loads the node's identity, or creates one.
 async fn identity<D: Disk>(
     runtime: &Runtime,
     disk: &D,
@@ -127,17 +127,19 @@ async fn identity<D: Disk>(
 ) -> Result<Identity> {
     let known = Identity::load(disk).await.map_err(told)?;
     if let Some(known) = known {
-        // Without any data the folder is free for another cluster. The same one knows the token, and gives the same id.
+        // A directory without data may join another cluster. The original cluster would recognize the token
+        // and assign the same ID.
         let is_free = !has_data && catalogue.cluster_id != known.cluster;
         return Ok(if is_free { Identity { cluster: 0, node: NodeId(0), ..known } } else { known });
     }
-    // A first start may have ended when only the catalogue knew who it is: it must not come back as a second node.
+    // The first startup may have stopped after updating the metadata but before saving the identity. Reuse
+    // that entry, so that the node is not registered twice.
     if let [only] = &catalogue.members[..]
         && only.member == member
     {
         return Ok(Identity { token: only.token, cluster: 0, node: only.node });
     }
-    // A catalogue of a release before clusters has the one node there was.
+    // Metadata that predates cluster support lists exactly one node.
     let first = catalogue.nodes.first().filter(|_| catalogue.members.is_empty());
     let node = first.map_or(NodeId(0), |node| node.id);
     Ok(Identity { token: runtime.random() | 1, cluster: 0, node })
@@ -167,7 +169,7 @@ impl Start<'_> {
         }
     }
 
-    /// Goes on as the only node, from the first start on.
+    /// Bootstraps a single-node cluster, or resumes one.
     async fn found<D: Disk>(&self, disk: &D) -> Result<Identity> {
         if self.meta.current().cluster_id == 0 {
             let found = Command::Found { cluster_id: self.runtime.random() | 1 };
@@ -181,7 +183,7 @@ impl Start<'_> {
         Ok(known)
     }
 
-    /// Tells the cluster what this node is now, unless it knows.
+    /// Registers this node's current details in the metadata if they have changed.
     async fn introduce(&self) -> std::result::Result<NodeId, MetaError> {
         let JoinRequest { node, token, member, version, .. } = self.request(0);
         let data = self.meta.current();
@@ -196,35 +198,35 @@ impl Start<'_> {
         Ok(NodeId(outcome.id))
     }
 
-    /// Becomes a member, and waits for the catalogue.
+    /// Joins the cluster and waits for its metadata.
     async fn join<D: Disk>(&self, neighbours: &Neighbours, disk: &D, has_data: bool) -> Result<Identity> {
         let cluster = match self.meta.current().cluster_id {
-            // Of rows without a catalogue only the node's own word says whose they are.
+            // Without metadata, only the saved identity shows which cluster the data belongs to.
             0 if has_data && self.identity.cluster == 0 => return Err(FOREIGN_DATA.to_owned()),
             0 => self.identity.cluster,
             own => own,
         };
-        // Whoever has the token gets the same id again, however often it has to ask.
+        // Save the token first, so that retries are assigned the same node ID.
         self.identity.save(disk).await.map_err(told)?;
         let known = self.meta.current();
         let known = known.nodes.iter().map(|node| node.tcp_address.clone());
         let addresses: Vec<String> = neighbours.join.iter().cloned().chain(known).collect();
-        tracing::info!(members = addresses.join(","), "joining");
+        tracing::info!(members = addresses.join(","), "joining the cluster");
         let joining = async {
             loop {
                 for address in &addresses {
                     match ask(&*neighbours.nodes, address, &self.request(cluster)).await {
                         Ok(JoinAnswer::Joined(joined)) => return Ok(joined),
-                        Ok(JoinAnswer::Refused(why)) => return Err(why),
-                        Ok(JoinAnswer::Later(why)) | Err(why) => {
-                            tracing::warn!(address, why, "not joined yet")
+                        Ok(JoinAnswer::Refused(reason)) => return Err(reason),
+                        Ok(JoinAnswer::Later(reason)) | Err(reason) => {
+                            tracing::warn!(address, reason, "failed to join the cluster; will retry")
                         }
                     }
                 }
                 self.runtime.sleep(JOIN_AGAIN).await;
             }
         };
-        let late = || format!("no member has let this node join within {JOIN_MAX:?}");
+        let late = || format!("failed to join the cluster: no member admitted this node within {JOIN_MAX:?}");
         let joined: Joined = self.runtime.timeout(JOIN_MAX, joining).await.ok_or_else(late)??;
         let known = Identity { cluster: joined.cluster, node: joined.node, ..self.identity };
         known.save(disk).await.map_err(told)?;
@@ -235,13 +237,14 @@ impl Start<'_> {
                 self.runtime.sleep(JOIN_AGAIN / 10).await;
             }
         };
-        let late = || format!("the catalogue has not come within {JOIN_MAX:?}");
+        let late = || format!("joined the cluster but did not receive its metadata within {JOIN_MAX:?}");
         self.runtime.timeout(JOIN_MAX, has_catalogue).await.ok_or_else(late)?;
-        tracing::info!(node = known.node.0, cluster = known.cluster, "joined");
+        tracing::info!(node = known.node.0, cluster = known.cluster, "joined the cluster");
         Ok(known)
     }
 
-    /// Serves from what it has, and tells the others where it is: without that there may be no leader.
+    /// Resumes from local metadata and announces this node's address in the background. Without the
+    /// announcement, the cluster may be unable to elect a leader.
     fn come_back(&self, neighbours: &Neighbours) -> Identity {
         let (data, this) = (self.meta.current(), self.identity.node);
         neighbours.nodes.follow(this, &data);
@@ -251,7 +254,7 @@ impl Start<'_> {
         let mut addresses: Vec<String> = neighbours.join.iter().cloned().chain(known).collect();
         let (member_calls, dropped) = (Rc::clone(&neighbours.calls), Rc::clone(&neighbours.dropped));
         self.runtime.spawn(Priority::Control, async move {
-            // Each has to hear it once; who is away hears of it from the others.
+            // Notify each peer once. Peers that stay down learn the address from the others.
             for _ in 0..JOIN_MAX.as_millis() / JOIN_AGAIN.as_millis() {
                 let mut missed = Vec::new();
                 for address in addresses {
@@ -261,8 +264,8 @@ impl Start<'_> {
                                 calls.heard(&joined);
                             }
                         }
-                        Ok(JoinAnswer::Refused(why)) => {
-                            tracing::error!(address, why, "another node does not know this one");
+                        Ok(JoinAnswer::Refused(reason)) => {
+                            tracing::error!(address, reason, "a peer rejected this node as a member");
                             return dropped(DROPPED.to_owned());
                         }
                         Ok(JoinAnswer::Later(_)) | Err(_) => missed.push(address),

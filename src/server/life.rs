@@ -1,4 +1,4 @@
-//! One core of a running node, from its thread's first to its last moment.
+//! The main task of each core: startup, serving and shutdown.
 
 use std::cell::{Cell, OnceCell};
 use std::os::fd::OwnedFd;
@@ -41,28 +41,28 @@ use super::recent::Recent;
 use super::start::{Disks, Started, start};
 use super::{inputs, nodes};
 
-/// How long connections may finish what they have begun.
+/// How long shutdown waits for in-flight requests.
 const FINISH_MAX: Duration = Duration::from_secs(10);
 
-/// Of what request bodies may take, as much again for those of other nodes.
+/// RPC requests get their own memory budget: the HTTP body budget divided by this number.
 const NODES_SHARE: u64 = 2;
 
-/// How long a store may write its caches.
+/// How long a store may spend flushing its caches at shutdown.
 const CLOSE_MAX: Duration = Duration::from_secs(15);
 
-/// Between two looks at connections of which some were not quiet.
+/// Interval between idle checks while any connection is active.
 const QUIET_LOOKS: Duration = Duration::from_millis(250);
 
-/// Wishes to run continuous queries that may wait; more wait to wait.
+/// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
 const RUN_REQUESTS_MAX: usize = 16;
 
-/// A peer that does not finish its handshake by then is not heard.
+/// Time limit for a client's TLS handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
-/// After an accept that failed: the process may be out of descriptors.
+/// Delay after a failed accept, since the process may be out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// What a core tells the control thread.
+/// A core's report to the control thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     Serving,
@@ -71,39 +71,39 @@ pub enum Event {
     Failed(String),
 }
 
-/// What the control thread tells a core.
+/// A command from the control thread to a core.
 #[derive(Clone)]
 pub enum Order {
-    /// Show these from now on.
+    /// Use these certificates for new connections.
     Show(Certificates),
-    /// Take nothing new, finish what has begun.
+    /// Stop accepting requests and finish those in flight.
     Finish,
     /// Close the store.
     Close,
 }
 
-/// Bound, not yet listening.
+/// A core's sockets, bound but not yet listening.
 #[derive(Default)]
 pub struct Sockets {
     pub http: Option<OwnedFd>,
     pub unix: Option<OwnedFd>,
-    /// For other nodes.
+    /// The RPC socket.
     pub nodes: Option<OwnedFd>,
     pub inputs: inputs::InputSockets,
 }
 
-/// All a core needs; travels to its thread.
+/// A core's startup state, which is moved to its thread.
 pub struct CoreLife {
     pub config: Config,
     pub setup: CoreSetup,
     pub data_folder: PathBuf,
     pub meta_folder: PathBuf,
-    /// Where writes for other nodes wait.
+    /// The hinted handoff directory.
     pub hints_folder: PathBuf,
     pub body_bytes: u64,
     pub sockets: Sockets,
     pub certificates: Certificates,
-    /// For subscribers behind `https://`.
+    /// TLS configuration for `https://` subscriptions.
     pub subscriber_tls: Option<Arc<rustls::ClientConfig>>,
     pub access: Access,
     pub catalogue_way: nodes::CatalogueWay,
@@ -185,7 +185,7 @@ impl CoreLife {
         }
         let _ = self.events.send(Event::Serving);
 
-        // A control thread that is gone means: stop.
+        // Also shut down if the control thread has exited.
         while let Ok(Order::Show(certificates)) = self.orders.recv_async().await {
             shown.replace(certificates);
         }
@@ -199,13 +199,16 @@ impl CoreLife {
             }
         };
         if runtime.timeout(FINISH_MAX, finished).await.is_none() {
-            tracing::warn!(open = serving.connections.open_count(), "connections did not end in time");
+            tracing::warn!(
+                open = serving.connections.open_count(),
+                "timed out waiting for connections to close"
+            );
         }
         let _ = self.events.send(Event::Finished);
 
         let _ = self.orders.recv_async().await;
         if let Err(error) = core.close(CLOSE_MAX).await {
-            tracing::warn!(%error, "the store did not close cleanly; the next start replays");
+            tracing::warn!(%error, "failed to close the store cleanly; the next startup will replay the WAL");
         }
         hints.close().await.map_err(told)?;
         if let Some(rejects) = above.rejects.get() {
@@ -219,33 +222,33 @@ impl CoreLife {
     }
 }
 
-/// What other cores may ask of this core's HTTP side, which exists only once its store is open.
+/// The services that other cores can call on this core. Most are set only after its store is open.
 #[derive(Default)]
 struct Above {
     http: OnceCell<Rc<Http>>,
     /// The other nodes.
     peers: OnceCell<Peers>,
-    /// On core 0, if they are switched on.
+    /// Set on core 0 if continuous queries are enabled.
     continuous_queries: OnceCell<flume::Sender<RunRequest>>,
     subscriber: OnceCell<Subscriber>,
     listeners: inputs::Listeners,
-    /// On core 0.
+    /// Used only on core 0.
     history: Rc<History>,
-    /// On core 0.
+    /// Rejected lines waiting to be stored. Used only on core 0.
     refused: Rc<Gathered>,
     rejects: OnceCell<Rc<Rejects<UringDisk>>>,
     recent: Recent,
 }
 
 impl Above {
-    /// Tells who is in the catalogue.
+    /// Updates the peer list from the cluster metadata.
     fn follow_nodes(&self) {
         if let (Some(peers), Some(http)) = (self.peers.get(), self.http.get()) {
             peers.follow(NodeId(http.cores.node()), &http.cores.view().current());
         }
     }
 
-    /// A node that cannot keep them does all else.
+    /// Opens the store of rejected lines. On failure, the node runs without it.
     async fn keep_rejects_in(&self, disk: UringDisk, cores: &Cores) {
         let runtime = cores.runtime();
         match Rejects::open(disk, Rc::clone(&self.refused), cores.view().clone()).await.map(Rc::new) {
@@ -253,7 +256,9 @@ impl Above {
                 runtime.spawn(Priority::Control, Rc::clone(&rejects).run(runtime.clone()));
                 let _ = self.rejects.set(rejects);
             }
-            Err(error) => tracing::warn!(%error, "refused lines are not kept"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to open the store of rejected lines; they will not be recorded")
+            }
         }
     }
 
@@ -275,7 +280,7 @@ impl Above {
         let _ = self.subscriber.set(subscriber);
     }
 
-    /// They run on the node that leads: each has to be computed once.
+    /// Runs continuous queries while this node is the leader, so that each interval is computed once.
     fn start_continuous_queries(&self, http: &Rc<Http>, config: &Config, meta: MetaStore) {
         let section = &config.continuous_queries;
         if !section.enabled {
@@ -304,7 +309,7 @@ impl Above {
                 or(leads_until(true), continuous_query::refuse(requests.clone())).await;
                 let (cores, executor) = (http.cores.clone(), http.executor.clone());
                 let writer = Rc::clone(&http.writer);
-                // How far they have come stands in the catalogue.
+                // Progress is stored in the cluster metadata, so a new leader can resume.
                 let service = continuous_query::Service::new(cores, executor, writer, settings.clone());
                 or(leads_until(false), service.run(requests.clone())).await;
             }
@@ -340,7 +345,7 @@ impl NodeServices for Above {
     ) -> LocalFuture<Result<(), String>> {
         let service = self.continuous_queries.get().cloned();
         Box::pin(async move {
-            let off = || "continuous queries are not run here".to_owned();
+            let off = || "continuous queries are not running on this node".to_owned();
             let (done, ran) = flume::bounded(1);
             let request = RunRequest { database, name, time, done };
             service.ok_or_else(off)?.send_async(request).await.map_err(|_| off())?;
@@ -417,7 +422,7 @@ impl NodeServices for Above {
     }
 }
 
-/// Starts the periodic work of the node; it runs on core 0 and ends with it.
+/// Starts the node's periodic services. They run on core 0 until it stops.
 fn start_services(http: &Rc<Http>, config: &Rc<Config>) {
     let cores = &http.cores;
     let runtime = cores.runtime();
@@ -440,11 +445,11 @@ fn start_services(http: &Rc<Http>, config: &Rc<Config>) {
     }
 }
 
-/// Ends what accepts when its sender is dropped; the receiver is for those who wait for that.
+/// The shutdown signal for listeners. Dropping the sender triggers it.
 pub struct Stop(flume::Sender<()>, flume::Receiver<()>);
 
 impl Stop {
-    /// Waits for the end.
+    /// Waits for shutdown.
     pub fn wait(&self) -> impl Future<Output = ()> + use<> {
         let stopped = self.1.clone();
         async move {
@@ -453,7 +458,7 @@ impl Stop {
     }
 }
 
-/// Starts what accepts connections.
+/// Starts accepting HTTP connections.
 fn start_listening(
     core: &Core<UringDisk>,
     http: &Rc<Http>,
@@ -497,7 +502,7 @@ fn start_listening(
     Ok(Stop(stop, stopped))
 }
 
-/// Accepts for ever; each connection goes to the core that has the fewest that are in use.
+/// Accepts connections forever and assigns each to the core with the fewest active connections.
 async fn accept(listener: &SocketListener, http: &Rc<Http>, shown: &Shown) {
     let cores = &http.cores;
     let limit = http.config.http.max_connection_limit;
@@ -532,7 +537,7 @@ fn least_loaded(cores: &Cores) -> usize {
     place(cores.count(), cores.this(), load)
 }
 
-/// The core with the least load; of equals the one that asks.
+/// Returns the least loaded core, preferring `this` on a tie.
 fn place(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) -> usize {
     (0..cores).min_by_key(|&core| (load(core), core != this)).unwrap_or(this)
 }
@@ -546,14 +551,14 @@ fn serve(http: &Rc<Http>, accepted: Accepted, shown: &Shown) {
         let opened = open(accepted, tls, http.cores.runtime()).await;
         match opened {
             Ok(stream) => http.serve(stream, &place).await,
-            Err(error) => tracing::debug!(%error, "a connection ended before it began"),
+            Err(error) => tracing::debug!(%error, "failed to set up a connection"),
         }
         http.cores.connections().add(http.cores.this(), -1);
     });
 }
 
-/// Makes the stream of an accepted connection, under TLS if the listener has it. Everything that the
-/// peer sent stays readable after it has closed its socket.
+/// Opens the stream of an accepted connection, performing the TLS handshake if configured. Data that the peer
+/// sent stays readable after it closes its socket.
 pub async fn open(
     accepted: Accepted,
     tls: Option<Arc<rustls::ServerConfig>>,
@@ -561,7 +566,7 @@ pub async fn open(
 ) -> std::io::Result<BoxStream> {
     let stream: BoxStream = Box::new(Draining::new(accepted.open()?));
     match (stream, tls) {
-        // A socket of this machine needs no TLS.
+        // Unix sockets do not use TLS.
         (stream, Some(config)) if stream.peer() != Peer::Unix => {
             let shaken = runtime.timeout(HANDSHAKE_MAX, Tls::accept(stream, config)).await;
             let late = || Err(std::io::Error::from(std::io::ErrorKind::TimedOut));
@@ -575,11 +580,11 @@ pub async fn open(
 mod tests {
     #[test]
     fn connections_that_ask_nothing_do_not_decide_where_a_new_one_goes() {
-        // Awake and open connections of each core.
+        // Each core's load is (active connections, open connections).
         let place = |this, load: [(u64, u64); 2]| super::place(2, this, |core| load[core]);
         assert_eq!(place(1, [(0, 3), (1, 1)]), 0);
         assert_eq!(place(1, [(2, 2), (1, 9)]), 1);
-        assert_eq!(place(0, [(1, 3), (1, 2)]), 1, "of equally awake ones the fewer");
+        assert_eq!(place(0, [(1, 3), (1, 2)]), 1, "open connections break ties");
         assert_eq!((place(0, [(1, 1), (1, 1)]), place(1, [(1, 1), (1, 1)])), (0, 1));
     }
 }

@@ -1,4 +1,5 @@
-//! Logging: lines are made on the cores and written by one thread, so that a slow terminal or pipe never stops a core.
+//! Logging. Cores format lines and a dedicated thread writes them, so a slow terminal or pipe never blocks a
+//! core.
 
 use std::fs::File;
 use std::io::Write;
@@ -14,23 +15,23 @@ use tracing_subscriber::util::SubscriberInitExt;
 use super::recent::Recent;
 use crate::config::Logging;
 
-/// Lines waiting for the writing thread; more are dropped.
+/// Capacity of the line queue. Lines are dropped when it is full.
 const LINES_MAX: usize = 10_000;
 
-/// Longest the end of the process waits for a log that takes no more.
+/// How long shutdown waits for a blocked log.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
 
-/// The thread that writes lines; lives as long as the process.
+/// A handle to the thread that writes log lines.
 pub struct LineWriter {
-    /// An empty one asks whether those before it are written.
+    /// An empty line is a flush marker, which the thread acknowledges on `written`.
     lines: flume::Sender<String>,
     written: flume::Receiver<()>,
-    /// The file, if it is one, and where it goes when it is opened anew.
+    /// When logging to a file, its path and the channel that passes a reopened file to the thread.
     file: Option<(PathBuf, flume::Sender<File>)>,
 }
 
 impl LineWriter {
-    /// Writes lines to a file that is appended to, or to standard error.
+    /// Starts a thread that appends lines to `file`, or writes them to standard error.
     pub fn start(file: Option<&Path>) -> std::io::Result<Self> {
         let mut out: Box<dyn Write + Send> = match file {
             None => Box::new(std::io::stderr()),
@@ -48,14 +49,14 @@ impl LineWriter {
                 if let Some(file) = reopened.try_iter().last() {
                     out = Box::new(file);
                 }
-                // Nobody is left to tell when the log itself cannot be written.
+                // There is nowhere to report a failure to write the log.
                 let _ = out.write_all(line.as_bytes());
             }
         })?;
         Ok(Self { lines, written, file: file.map(|path| (path.to_owned(), reopen)) })
     }
 
-    /// Goes on in a new file where the old one was renamed. On an error the old one stays.
+    /// Reopens the file after log rotation. On error, the old file stays in use.
     pub fn reopen(&self) -> std::io::Result<()> {
         if let Some((path, reopen)) = &self.file {
             let _ = reopen.send(open(path)?);
@@ -67,7 +68,7 @@ impl LineWriter {
         self.lines.clone()
     }
 
-    /// Waits until what was logged is written, but not for ever.
+    /// Waits, with a timeout, until all queued lines are written.
     pub fn drain(&self) {
         if self.lines.send_timeout(String::new(), DRAIN_MAX).is_ok() {
             let _ = self.written.recv_timeout(DRAIN_MAX);
@@ -79,7 +80,7 @@ fn open(path: &Path) -> std::io::Result<File> {
     File::options().create(true).append(true).open(path)
 }
 
-/// One event's text on its way to the thread.
+/// Buffers one event and queues it for the log thread when dropped.
 pub struct EventWriter {
     lines: flume::Sender<String>,
     text: Vec<u8>,
@@ -116,7 +117,7 @@ impl MakeWriter<'_> for Events {
     }
 }
 
-/// Sends the process's events to standard error in the form asked for, and warnings to `recent` too.
+/// Starts logging to standard error in the configured format. Warnings and errors also go to `recent`.
 pub fn start(config: &Logging, recent: Recent) -> std::io::Result<LineWriter> {
     use std::io::IsTerminal;
     let writer = LineWriter::start(None)?;
@@ -126,7 +127,7 @@ pub fn start(config: &Logging, recent: Recent) -> std::io::Result<LineWriter> {
         "debug" => LevelFilter::DEBUG,
         _ => LevelFilter::INFO,
     };
-    // What libraries say below a warning is of no use to an operator.
+    // Log only warnings and errors from dependencies.
     let targets = tracing_subscriber::filter::Targets::new()
         .with_default(LevelFilter::WARN.min(level))
         .with_target("tidemark", level)
@@ -151,7 +152,7 @@ pub fn start(config: &Logging, recent: Recent) -> std::io::Result<LineWriter> {
             .with_filter(targets)
             .boxed(),
     };
-    // A second server in one process keeps the first one's log.
+    // A second server in the same process uses the first one's logger.
     let _ = tracing_subscriber::registry().with(layer).with(recent.with_filter(LevelFilter::WARN)).try_init();
     Ok(writer)
 }

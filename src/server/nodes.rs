@@ -1,6 +1,6 @@
-//! The port between nodes: bound before the cores start, served by each of them.
+//! The RPC port, which is bound before the cores start and served by all of them.
 //!
-//! A lone server needs it for nothing: whatever is wrong with it is a line in the log, and clients are served all the same.
+//! A standalone server does not need it, so a failure to bind is logged and does not prevent startup.
 
 use std::cell::{OnceCell, RefCell};
 use std::future::Future;
@@ -32,25 +32,26 @@ use crate::statement::executor::Executor;
 use crate::write::Owners;
 use crate::write::replicas::Others;
 
-/// A former process of this node has given the port for clients back already, and this one follows. Whoever else has it keeps it.
+/// How long to wait for the RPC port. This is short because the node's previous process has already released
+/// the HTTP port by now. If the RPC port stays in use, another process owns it.
 const TAKEN_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Between two looks whether the catalogue is there, while the node starts.
+/// Polling interval while waiting for the meta store to open.
 const CATALOGUE_WAIT: Duration = Duration::from_millis(20);
 
-/// What lets other nodes in.
+/// Loads the credentials for authentication between nodes.
 pub fn access(config: &Config) -> Result<Access, String> {
     let secret = config.nodes.shared_secret.as_bytes();
     let secret = (!secret.is_empty()).then(|| Secret::new(secret));
     Ok(Access { secret, tls: tls::of_nodes(config)?, ..Access::default() })
 }
 
-/// A socket for each core, and their address; none where the port cannot be had.
+/// Binds one RPC socket per core and returns them with their address. All are `None` if binding fails.
 pub fn bind(config: &Config, access: &Access, cores: usize) -> (Vec<Option<OwnedFd>>, Option<SocketAddr>) {
     match bind_all(config, access, cores) {
         Ok((sockets, address)) => (sockets.into_iter().map(Some).collect(), Some(address)),
-        Err(why) => {
-            tracing::info!(address = config.bind_address, why, "other nodes cannot reach this one");
+        Err(error) => {
+            tracing::info!(address = config.bind_address, error, "not listening for other nodes");
             ((0..cores).map(|_| None).collect(), None)
         }
     }
@@ -60,7 +61,7 @@ fn bind_all(config: &Config, access: &Access, cores: usize) -> Result<(Vec<Owned
     let mut address = socket_address(&config.bind_address).map_err(|error| error.to_string())?;
     if access.is_open() && !address.ip().is_loopback() {
         return Err(
-            "an address that other machines reach takes nodes.shared-secret or certificates".to_owned()
+            "a non-loopback bind-address requires nodes.shared-secret or nodes.certificate".to_owned()
         );
     }
     let told = |error: std::io::Error| error.to_string();
@@ -68,14 +69,15 @@ fn bind_all(config: &Config, access: &Access, cores: usize) -> Result<(Vec<Owned
     let mut sockets = Vec::with_capacity(cores);
     for _ in 0..cores {
         let socket = uring::bind_tcp(address).map_err(told)?;
-        // Port 0: the first socket got one, the others take the same.
+        // With port 0, the other cores reuse the port assigned to the first socket.
         address = uring::local_address(&socket).map_err(told)?;
         sockets.push(socket);
     }
     Ok((sockets, address))
 }
 
-/// Where others reach what listens at an address of this node: by `hostname`, unless the address is of this machine alone.
+/// Returns the address to advertise for a listener. Uses `hostname` if it is set, and the system's host name
+/// for a wildcard address. Loopback addresses are returned unchanged.
 pub fn advertised(config: &Config, address: Option<SocketAddr>) -> String {
     let Some(address) = address else { return String::new() };
     if address.ip().is_loopback() || config.hostname.is_empty() && !address.ip().is_unspecified() {
@@ -88,7 +90,7 @@ pub fn advertised(config: &Config, address: Option<SocketAddr>) -> String {
     format!("{}:{}", name.trim(), address.port())
 }
 
-/// Begins to ask and to serve other nodes on this core, of which one `is_watching` over them.
+/// Starts this core's RPC client and server. One core per node sets `monitors_peers`.
 pub fn start<L: Listener + 'static>(
     greeter: Greeter,
     listener: Option<L>,
@@ -105,8 +107,8 @@ pub fn start<L: Listener + 'static>(
     (peers, server)
 }
 
-/// The others as core 0 needs them to begin. `join`: addresses, separated by commas. `dropped` is told if the cluster has given this
-/// node up.
+/// Builds core 0's `BootstrapPeers` and starts serving metadata RPCs. `join` is a comma-separated list of
+/// addresses. `on_removed` is called if the cluster has removed this node.
 pub fn neighbours(
     runtime: &Runtime,
     peers: &Peers,
@@ -120,7 +122,7 @@ pub fn neighbours(
     Neighbours { nodes: Rc::new(peers.clone()), join: join.map(str::to_owned).collect(), calls, dropped }
 }
 
-/// From now on other nodes have their part in this core's writes and answers. `meta`: on core 0.
+/// Connects this core's write and query paths to the cluster. `meta` is set only on core 0.
 pub async fn join<D: Disk>(
     cores: &Cores,
     executor: &Executor,
@@ -154,10 +156,10 @@ pub async fn join<D: Disk>(
     Ok(hints)
 }
 
-/// Calls for the catalogue, from all cores to the one that keeps it.
+/// Carries metadata RPCs from every core to core 0.
 pub type CatalogueWay = (flume::Sender<Forwarded>, flume::Receiver<Forwarded>);
 
-/// A call on its way to the catalogue.
+/// A metadata RPC forwarded to core 0.
 pub struct Forwarded {
     from: NodeId,
     call: Call,
@@ -165,8 +167,8 @@ pub struct Forwarded {
     answer: flume::Sender<Option<Vec<u8>>>,
 }
 
-/// What other nodes may ask of a core. There may be nobody yet to answer for its data: then they hear nothing, and ask again or
-/// elsewhere.
+/// Routes a core's incoming RPCs. Until its store is open, data RPCs get no response, and callers retry or
+/// use another replica.
 pub struct Calls {
     catalogue: flume::Sender<Forwarded>,
     data: OnceCell<(Writes, Executor)>,
@@ -177,7 +179,7 @@ impl Calls {
         Rc::new(Self { catalogue: way.0.clone(), data: OnceCell::new() })
     }
 
-    /// From now on the core answers for its data.
+    /// Starts serving data RPCs.
     pub fn begin(&self, writes: Writes, executor: Executor) {
         let _ = self.data.set((writes, executor));
     }
@@ -210,7 +212,7 @@ impl Service for Rc<Calls> {
                 }
             };
             match answered {
-                // Whoever asked may be gone.
+                // The caller may have disconnected.
                 Some(bytes) => _ = answer.send(bytes).await,
                 None => answer.unsupported(),
             }
@@ -218,7 +220,7 @@ impl Service for Rc<Calls> {
     }
 }
 
-/// Answers for the catalogue, on the core that keeps it, as soon as there is one.
+/// Serves metadata RPCs on core 0, waiting for the meta store to open first.
 async fn answer_for_catalogue(
     runtime: Runtime,
     asked: flume::Receiver<Forwarded>,
@@ -237,12 +239,13 @@ async fn answer_for_catalogue(
     }
 }
 
-/// The one piece of an answer.
+/// Sends a response that consists of a single chunk.
 struct Once(flume::Sender<Option<Vec<u8>>>);
 
 impl Answer for Once {
     fn send(&mut self, piece: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), CallError>> + '_>> {
-        let sent = self.0.try_send(Some(piece)).map_err(|_| CallError::Unknown("nobody waits".to_owned()));
+        let sent =
+            self.0.try_send(Some(piece)).map_err(|_| CallError::Unknown("the caller is gone".to_owned()));
         Box::pin(std::future::ready(sent))
     }
 

@@ -1,6 +1,6 @@
-//! What a listener shows its clients: a chain of certificates and their key, out of PEM files.
+//! Loads certificate chains and private keys from PEM files.
 //!
-//! What clients could only take as a riddle ends the start with its cause.
+//! Problems that clients would see only as obscure handshake failures are reported at startup.
 
 use std::fs;
 use std::path::Path;
@@ -10,19 +10,19 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-/// An empty `key` stands in the certificate's file.
+/// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
 pub fn read(provider: &CryptoProvider, certificate: &Path, key: &Path) -> Result<SingleCertAndKey, String> {
     let key = if key.as_os_str().is_empty() { certificate } else { key };
     let chain = certificates(certificate)?;
     let private = private_key(key)?;
     let told = |what: &str| format!("{}: {what}", key.display());
     let key = provider.key_provider.load_private_key(private).map_err(|_| {
-        told("the private key cannot be used: RSA of 2048 bits or more, ECDSA (P-256, P-384) and Ed25519 can")
+        told("unsupported private key; use RSA (2048 bits or more), ECDSA (P-256, P-384) or Ed25519")
     })?;
-    // Compared here, since certificates of X.509 version 1 are good for clients, but not for the library.
+    // Compare the keys here, because rustls's own check rejects X.509 v1 certificates that clients accept.
     let public = key.public_key();
     if public.is_some_and(|public| !contains(&chain[0], &public)) {
-        return Err(format!("{}: the certificate belongs to another private key", certificate.display()));
+        return Err(format!("{}: the certificate does not match the private key", certificate.display()));
     }
     Ok(CertifiedKey::new(chain, key).into())
 }
@@ -33,9 +33,9 @@ pub fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
         let cause = match error {
             _ if contains(&text, b"ENCRYPTED") => {
-                "the private key is encrypted: write it out with `openssl pkey -in FILE -out NEW`".to_owned()
+                "the private key is encrypted; decrypt it with `openssl pkey -in FILE -out NEW`".to_owned()
             }
-            pem::Error::NoItemsFound => "there is no private key in it".to_owned(),
+            pem::Error::NoItemsFound => "no private key found".to_owned(),
             error => describe(&error),
         };
         format!("{}: {cause}", file.display())
@@ -51,14 +51,14 @@ fn describe(error: &pem::Error) -> String {
     }
 }
 
-/// All certificates of a file; at least one.
+/// Returns all certificates in a PEM file. Fails if there are none.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let told = |what: &str| format!("{}: {what}", file.display());
     let text = bytes(file)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if found.is_empty() => {
-            Err(told("there is no certificate in it; it must be in PEM form, -----BEGIN CERTIFICATE-----"))
+            Err(told("no certificate found; expected PEM format (-----BEGIN CERTIFICATE-----)"))
         }
         Ok(found) => Ok(found),
         Err(error) => Err(told(&describe(&error))),
@@ -67,7 +67,7 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String>
 
 fn bytes(file: &Path) -> Result<Vec<u8>, String> {
     match file.as_os_str().is_empty() {
-        true => Err("TLS is switched on, but no certificate is named".to_owned()),
+        true => Err("TLS is enabled but no certificate is configured".to_owned()),
         false => fs::read(file).map_err(|error| format!("{}: {error}", file.display())),
     }
 }
@@ -80,7 +80,7 @@ fn contains(text: &[u8], part: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// Of X.509 version 1, as `openssl x509 -req` makes them, and its key.
+    /// An X.509 v1 certificate, as produced by `openssl x509 -req`. `KEY` is its key.
     const VERSION_1: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBJDCBywIUdJA3ZMGZnq69PLPEEWC3PqiwmP0wCgYIKoZIzj0EAwIwFDESMBAG
@@ -99,7 +99,7 @@ NQp6e4H02QN5iwqFDASi5ZiFjKuhRANCAARNeNT8vMV3QGRnyoUrUX+U2bg62x9/
 OffHCU1cmc4LJN1qK3LoG45P/vRxR9rGQVHsh6i7WNsIqJImkTdantzb
 -----END PRIVATE KEY-----
 ";
-    /// On the curve P-521.
+    /// A key on the unsupported curve P-521.
     const OTHER_KEY: &str = "\
 -----BEGIN PRIVATE KEY-----
 MIHuAgEAMBAGByqGSM49AgEGBSuBBAAjBIHWMIHTAgEBBEIAaCWIZkWf2vJQ4C+G
@@ -132,13 +132,13 @@ VA==
     fn what_clients_cannot_use_is_told_at_the_start() {
         check(VERSION_1, KEY, Ok(()));
         check(&format!("{KEY}{VERSION_1}"), "", Ok(()));
-        check(KEY, "", Err("there is no certificate in it"));
-        check(VERSION_1, "", Err("there is no private key in it"));
-        check(VERSION_1, OTHER_KEY, Err("the private key cannot be used: RSA of 2048 bits"));
+        check(KEY, "", Err("no certificate found"));
+        check(VERSION_1, "", Err("no private key found"));
+        check(VERSION_1, OTHER_KEY, Err("unsupported private key; use RSA"));
         check(VERSION_1, ENCRYPTED, Err("the private key is encrypted"));
         check(&VERSION_1[..200], KEY, Err("invalid PEM: the -----END line is missing"));
         check(&VERSION_1.replace('\n', "\r\n"), &KEY.replace('\n', "\r\n"), Ok(()));
         let localhost = include_str!("../../tests/integration/support/localhost.pem");
-        check(VERSION_1, localhost, Err("the certificate belongs to another private key"));
+        check(VERSION_1, localhost, Err("the certificate does not match the private key"));
     }
 }

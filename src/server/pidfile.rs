@@ -1,4 +1,4 @@
-//! The file with this process's number.
+//! The PID file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, Write};
@@ -9,21 +9,21 @@ use std::path::{Path, PathBuf};
 /// More than any process id with its line ending.
 const PID_BYTES_MAX: u64 = 16;
 
-/// Locked as long as the process uses it, and removed at its end.
+/// A PID file that stays locked while the server runs and is removed on drop.
 pub struct Pidfile {
     path: PathBuf,
     locked: File,
 }
 
 impl Pidfile {
-    /// Refuses a file that another running server holds; that of one which was killed is written anew.
-    /// Also refuses a symbolic link, and a file that holds anything but a process id.
+    /// Writes the PID file, replacing a stale one. Fails if a running server holds it, if it is a symbolic
+    /// link, or if it contains anything but a process ID.
     pub fn write(path: &Path) -> Result<Self, String> {
         let told = |error: std::io::Error| format!("write pid file: {}: {error}", path.display());
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(told)?;
         }
-        let foreign = || format!("{} exists and is not a pid file: name another path", path.display());
+        let foreign = || format!("{} exists and is not a pid file; choose another path", path.display());
         if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(foreign());
         }
@@ -32,7 +32,7 @@ impl Pidfile {
         let mut file = options.open(path).map_err(told)?;
         // SAFETY: the descriptor is open as long as `file`.
         if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-            return Err(format!("the pid file {} belongs to a server that runs", path.display()));
+            return Err(format!("the pid file {} is locked by a running server", path.display()));
         }
         let mut content = Vec::new();
         let length = (&file).take(PID_BYTES_MAX).read_to_end(&mut content).map_err(told)?;
@@ -66,11 +66,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("run/pid");
         let first = Pidfile::write(&path).unwrap();
-        assert!(Pidfile::write(&path).is_err_and(|error| error.contains("belongs to a server that runs")));
+        assert!(Pidfile::write(&path).is_err_and(|error| error.contains("is locked by a running server")));
         assert_eq!(fs::read_to_string(&path).unwrap(), std::process::id().to_string());
         drop(first);
         assert!(!path.exists());
-        // Left by one that was killed.
+        // A stale file from a killed server is replaced.
         fs::write(&path, "123456789012").unwrap();
         let next = Pidfile::write(&path).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), std::process::id().to_string());

@@ -1,4 +1,4 @@
-//! Shows how far the reading of the WALs is: a bar where the server runs on a terminal, lines in the log elsewhere.
+//! Reports WAL replay progress, as a bar on a terminal and as log lines otherwise.
 
 use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use crate::cores::start::ReplayGauges;
 
-/// Before this a start is not worth a word.
+/// Startups shorter than this report no progress.
 const QUIET: Duration = Duration::from_millis(300);
 const DRAWN_EVERY: Duration = Duration::from_millis(100);
 const LOGGED_EVERY: Duration = Duration::from_secs(2);
 const BAR_WIDTH: usize = 40;
 
-/// Watches until it is dropped.
+/// Reports progress until dropped.
 pub struct Progress {
     end: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -31,7 +31,7 @@ impl Progress {
                 false => log(&gauges, &ended),
             }
         });
-        // Without a thread for it, nothing is shown.
+        // If the thread cannot be spawned, startup continues without progress reports.
         Self { end: Some(end), thread: thread.ok() }
     }
 }
@@ -80,7 +80,7 @@ fn log(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
         let (bytes_read, bytes_total) = (gauges.read.sum(), gauges.total.sum());
         let seconds = started.elapsed().as_secs();
         if bytes_total == 0 {
-            tracing::info!(seconds, "opening the catalogue and the shards");
+            tracing::info!(seconds, "opening metadata and shards");
             continue;
         }
         let percent = bytes_read * 100 / bytes_total;

@@ -1,10 +1,10 @@
-//! A server for one program alone, which brings it data: what `move-in` and `restore` start on the folders of a stopped one.
+//! The private server that the import and restore tools start on a stopped node's directories.
 
 use std::path::Path;
 
 use crate::config::Config;
 
-/// Leaves nothing but a Unix socket, for this user, and lets nothing act by itself.
+/// Disables background services and all client listeners except a Unix socket for the current user.
 pub fn receive_only(config: &mut Config, socket: &Path) {
     "127.0.0.1:0".clone_into(&mut config.bind_address);
     config.http.enabled = false;
@@ -26,8 +26,9 @@ pub fn receive_only(config: &mut Config, socket: &Path) {
     config.opentsdb.clear();
 }
 
-/// Has the kernel end this process with the one that started it, at once: whoever goes on with its work needs these folders.
+/// Asks the kernel to kill this process when its parent exits, so that a rerun of the tool can lock the
+/// directories.
 pub fn end_with_parent() {
-    // SAFETY: it takes a number and changes nothing else.
+    // SAFETY: this `prctl` call takes only integers and does not access memory.
     unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
 }

@@ -1,4 +1,4 @@
-//! The newest warnings and errors of the log, for people who look at the server from elsewhere. One per process; every thread adds to it.
+//! A process-wide buffer of recent warnings and errors, for remote inspection. Any thread may add to it.
 
 use std::fmt::{Debug, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,10 +10,10 @@ use tracing_subscriber::layer::Context;
 
 use crate::cores::Warning;
 
-/// Lines kept; the oldest make room.
+/// Capacity of the buffer. The oldest lines are evicted first.
 const LINES_MAX: usize = 200;
 
-/// A channel that nobody empties: its bound is the room there is.
+/// A ring buffer of log lines, implemented as a bounded channel.
 #[derive(Clone)]
 pub struct Recent {
     sender: flume::Sender<Warning>,
@@ -35,7 +35,7 @@ impl Recent {
         }
     }
 
-    /// The oldest first. Lines that come in meanwhile may stand before others.
+    /// Returns the lines, oldest first. Lines logged during the call may end up out of order.
     pub fn list(&self) -> Vec<Warning> {
         let lines: Vec<_> = self.receiver.drain().collect();
         lines.iter().cloned().for_each(|line| self.add(line));
@@ -54,7 +54,7 @@ impl<S: Subscriber> Layer<S> for Recent {
     }
 }
 
-/// An event taken apart.
+/// A log event's message and fields.
 #[derive(Default)]
 struct Parts {
     text: String,

@@ -1,4 +1,4 @@
-//! How the machine is divided: cores, their memory, the folders and WALs they use.
+//! Divides the host's CPUs and memory among the cores, and opens the node's directories.
 
 use std::fs;
 use std::io;
@@ -13,31 +13,31 @@ use crate::config::Config;
 use crate::moving::{is_backup, is_data_directory};
 use crate::runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
 
-/// Memory a core needs to do its work at all: pools of a few megabytes each, and one large request body.
+/// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
 pub const CORE_BYTES_MIN: u64 = 64 << 20;
 
-/// Memory that asks for one more core.
+/// By default, at most one core is started for each this many bytes of host memory.
 const CORE_BYTES_WANTED: u64 = 128 << 20;
 
-/// Data files a core may keep open however few descriptors there are.
+/// Lower bound on a core's open data file limit, regardless of the descriptor limit.
 const FILES_OPEN_MIN: usize = 8;
 
-/// What was decided.
+/// The resources allocated to the cores.
 #[derive(Debug, Clone)]
 pub struct Resources {
     pub cores: usize,
-    /// Memory of one core, all its pools together.
+    /// Total memory budget of one core.
     pub core_bytes: u64,
-    /// Data files a core keeps open for reading: a quarter of the process's descriptors, all cores together. Connections and
-    /// journals need theirs.
+    /// Maximum open data files per core. Together the cores use a quarter of the process's descriptors,
+    /// leaving the rest for connections and journals.
     pub files_open_max: usize,
-    /// The CPU each core is pinned to; none: left to the scheduler.
+    /// The CPU that each core is pinned to, if any.
     pub cpus: Vec<Option<usize>>,
 }
 
 impl Resources {
     pub fn divide(config: &Config, host: &Host) -> Result<Self, String> {
-        // The other half: what the allocator loses, stacks, the kernel's cache of sockets and files.
+        // Leave half of the memory for allocator overhead, stacks, socket buffers and the page cache.
         let memory = match config.engine.memory.0 {
             0 => host.memory_bytes / 2,
             memory => memory,
@@ -50,7 +50,8 @@ impl Resources {
                     tracing::warn!(
                         cores = lockable.max(1),
                         cpus = cores,
-                        "the limit of locked memory allows no more cores; ulimit -l or LimitMEMLOCK=infinity raises it"
+                        "core count reduced by the locked memory limit; raise it with ulimit -l or \
+                         LimitMEMLOCK=infinity"
                     );
                 }
                 cores.min(lockable).max(1)
@@ -60,13 +61,14 @@ impl Resources {
         let core_bytes = memory / cores as u64;
         if core_bytes < CORE_BYTES_MIN {
             return Err(format!(
-                "{} MiB of memory for each of {cores} cores are too little, {} MiB are needed: set [engine] cores to \
-                 less or memory to more",
+                "not enough memory: {} MiB for each of {cores} cores, but each needs {} MiB; lower \
+                 [engine] cores or raise [engine] memory",
                 core_bytes >> 20,
                 CORE_BYTES_MIN >> 20
             ));
         }
-        // More cores than CPUs share them; pinning would only tie pairs together.
+        // Do not pin when there are more cores than CPUs, because that would force pairs of cores to share
+        // one.
         let is_pinned = cores <= host.cpus.len();
         let cpus = (0..cores).map(|core| host.cpus.get(core).copied().filter(|_| is_pinned)).collect();
         let files_open_max = (host.files as usize / 4 / cores).max(FILES_OPEN_MIN);
@@ -74,7 +76,7 @@ impl Resources {
     }
 }
 
-/// The folders of a node, made and locked. The lock ends with the value.
+/// A node's directories, created and locked. Dropping the value releases the lock.
 pub struct Folders {
     pub data: PathBuf,
     pub meta: PathBuf,
@@ -100,7 +102,7 @@ impl Folders {
             sync_folder(&data).map_err(|error| told("cannot sync", &data, error))?;
         } else if let (Ok(place), false) = (fs::read_link(&link), link.exists()) {
             return Err(format!(
-                "the WAL of this data was in {}, which is not there: mount it, or name its new place as data.wal-dir",
+                "the WAL directory {} does not exist; mount it, or set data.wal-dir to its new location",
                 place.display()
             ));
         }
@@ -108,7 +110,7 @@ impl Folders {
         Ok(Self { data, meta, _lock: lock })
     }
 
-    /// Ids of the WALs there are.
+    /// Returns the IDs of the existing WALs.
     pub fn wal_ids(&self) -> Vec<u64> {
         wal_ids(&self.data.join("wal"))
     }
@@ -140,8 +142,8 @@ fn has_catalogue(meta: &Path) -> bool {
     meta.join("journal").exists()
 }
 
-/// InfluxDB's folders hold nothing that this server reads. Who starts it on them means to go on with that data. A catalogue of
-/// ours beside it says that this was decided before.
+/// Fails if the directories hold InfluxDB data, which this server would not read although the operator
+/// expects it to. Skips the check if Tidemark has already run there.
 fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
     if has_catalogue(meta) {
         return Ok(());
@@ -150,8 +152,9 @@ fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
     let found = if catalogue.is_file() { Some(catalogue) } else { influxdb_shard(data) };
     let Some(found) = found else { return Ok(()) };
     Err(format!(
-        "{} belongs to an InfluxDB, whose files are not read in place: name new folders as meta.dir and data.dir, stop \
-         influxd, and take over what it has with `tidemarkd move-in FOLDER`",
+        "{} belongs to an InfluxDB installation, whose files Tidemark cannot use in place. Set \
+         meta.dir and data.dir to new directories, stop influxd, and import the data with \
+         `tidemarkd import-influxdb DIR`",
         found.display()
     ))
 }
@@ -182,7 +185,7 @@ fn refuse_backups(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the backup that `directory` is, or in whose `data` it lies. An empty path is an unset key.
+/// Returns the backup that is `directory` or contains it under `data`. An empty path is an unset key.
 fn enclosing_backup(directory: &Path) -> Option<PathBuf> {
     [std::path::absolute(directory).ok()?, resolve(directory)?].iter().find_map(|path| {
         let mut roots = path.ancestors().filter(|root| root == path || path.starts_with(root.join("data")));
@@ -197,13 +200,13 @@ fn resolve(path: &Path) -> Option<PathBuf> {
         .find_map(|known| Some(fs::canonicalize(known).ok()?.join(path.strip_prefix(known).ok()?)))
 }
 
-/// A shard of InfluxDB, `database/policy/number` with TSM files.
+/// Finds an InfluxDB shard: a `database/policy/id` directory that contains TSM files.
 fn influxdb_shard(data: &Path) -> Option<PathBuf> {
     let folders = |folder: &Path| {
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect::<Vec<_>>()
     };
-    // Ours are below the folder `data`, a group number and a shard number.
+    // Tidemark's shards are in `data/<group>/<shard>`.
     let is_ours = |folder: &PathBuf| folder.file_name().is_some_and(|name| name == "data" || name == "wal");
     let databases = folders(data).into_iter().filter(|folder| !is_ours(folder));
     let shards = databases.flat_map(|folder| folders(&folder)).flat_map(|folder| folders(&folder));
@@ -213,7 +216,7 @@ fn influxdb_shard(data: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Two processes on one folder would destroy it.
+/// Locks the directory, because two servers using it would corrupt it.
 fn lock(folder: &Path) -> Result<fs::File, String> {
     let path = folder.join("lock");
     let told = |error: io::Error| format!("cannot open {}: {error}", path.display());
@@ -225,7 +228,7 @@ fn lock(folder: &Path) -> Result<fs::File, String> {
     Ok(file)
 }
 
-/// The id of a group of users named in the configuration, by name or number; `None` for an empty text.
+/// Resolves a Unix group name or number to its ID. Returns `None` for an empty string.
 pub fn group_id(group: &str) -> Result<Option<u32>, String> {
     if group.is_empty() {
         return Ok(None);
@@ -239,11 +242,11 @@ pub fn group_id(group: &str) -> Result<Option<u32>, String> {
         (parts.next()? == group).then(|| parts.nth(1)?.parse().ok())?
     });
     ids.map(Some).next().ok_or_else(|| {
-        format!("http.unix-socket-group: there is no group {group} in /etc/group; give its number instead")
+        format!("http.unix-socket-group: group {group} not found in /etc/group; use its numeric ID instead")
     })
 }
 
-/// The WALs each core replays: its own, and of those no core writes any more, every n-th.
+/// Returns the WALs that a core replays: its own, and its share of those left by a run with more cores.
 pub fn wals_replayed(core: usize, cores: usize, found: &[u64]) -> Vec<u64> {
     let own = core as u64;
     let left = found.iter().filter(|&&id| id >= cores as u64 && id as usize % cores == core);
@@ -281,7 +284,7 @@ mod tests {
         let divided = Resources::divide(&config(""), &host(8, 512 << 20)).unwrap();
         assert_eq!((divided.cores, divided.core_bytes), (4, 64 << 20));
         let divided = Resources::divide(&config(""), &host(64, 64 << 30)).unwrap();
-        assert_eq!(divided.cores, 32, "as many as 8 MiB of locked memory are enough for");
+        assert_eq!(divided.cores, 32, "limited by 8 MiB of locked memory");
         let refusal =
             Resources::divide(&config("[engine]\ncores = 8\nmemory = \"256m\"\n"), &host(8, 16 << 30));
         assert!(refusal.unwrap_err().contains("[engine] cores"));

@@ -1,4 +1,5 @@
-//! Signals to the process, as messages: the control thread hears them whatever else it waits for.
+//! Delivers process signals over a channel, so that the control thread can wait for them along with other
+//! events.
 
 use std::io;
 use std::time::Instant;
@@ -6,21 +7,21 @@ use std::time::Instant;
 use flume::RecvTimeoutError;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-/// What a person, or whoever runs the process, asks for.
+/// The action that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wish {
     /// SIGTERM or SIGINT.
     End,
-    /// SIGHUP: open logs and certificates anew.
+    /// SIGHUP: reopen logs and reload certificates.
     Reopen,
 }
 
-/// One per process.
+/// The process's signal receiver.
 #[derive(Clone)]
 pub struct Signals(flume::Receiver<Wish>);
 
 impl Signals {
-    /// From here on no signal ends the process by itself.
+    /// Installs handlers for SIGINT, SIGTERM and SIGHUP, which then no longer terminate the process.
     pub fn watch() -> io::Result<Self> {
         let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM, SIGHUP])?;
         let (wish, wishes) = flume::unbounded();
@@ -35,21 +36,21 @@ impl Signals {
         Ok(Self(wishes))
     }
 
-    /// The next one.
+    /// Waits for the next signal.
     pub async fn next(&self) -> Wish {
         match self.0.recv_async().await {
             Ok(wish) => wish,
-            // The thread that hears them lives as long as the process.
+            // The signal thread runs until the process exits.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Waits until the process is asked to end.
+    /// Waits for a shutdown signal.
     pub async fn end(&self) {
         while self.next().await != Wish::End {}
     }
 
-    /// Another signal from now on, or too long a stop, ends the process at once.
+    /// Starts a watchdog that exits the process at `deadline` or on a second shutdown signal.
     pub fn end_hard_at(self, deadline: Instant) {
         let watch = std::thread::Builder::new().name("hard-stop".to_owned()).spawn(move || {
             let why = loop {
@@ -64,9 +65,9 @@ impl Signals {
             errln!("{why}, initializing hard shutdown");
             std::process::exit(1);
         });
-        // Without the watch a stop that hangs needs a SIGKILL.
+        // Without the watchdog, a hung shutdown requires SIGKILL.
         if let Err(error) = watch {
-            tracing::warn!(%error, "no watch over the shutdown");
+            tracing::warn!(%error, "failed to start the shutdown watchdog");
         }
     }
 }

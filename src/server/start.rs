@@ -1,6 +1,6 @@
-//! One core from its disks to a store that may be written: catalogue, store and its replay.
+//! Starts one core: opens the meta store and the data store, and replays the WAL.
 //!
-//! The same for the real doors and for the simulated ones.
+//! Production and simulation share this code.
 
 use std::rc::Rc;
 
@@ -14,24 +14,24 @@ use crate::meta::MetaStore;
 use crate::runtime::{Priority, Runtime};
 use crate::statement::deletes;
 
-/// How often the gate is opened during a start: when all stores are open, when all foreign entries are with their
-/// owners, when the clock is set and begun deletes are forgotten.
+/// Number of startup barriers: after all stores are open, after replayed WAL entries have reached the cores
+/// that own them, and after the clock is set and interrupted deletes are resolved.
 pub const GATES: usize = 3;
 
-/// Where a core keeps what.
+/// A core's data and metadata disks.
 pub struct Disks<D> {
     pub data: D,
     pub meta: D,
 }
 
-/// A core that may serve.
+/// A core that is ready to serve.
 pub struct Started<D: Disk> {
     pub core: Core<D>,
-    /// On core 0.
+    /// Set only on core 0.
     pub meta: Option<MetaStore>,
 }
 
-/// Answers when every core of the node has come as far. `neighbours`: on core 0, if there may be other nodes.
+/// Starts a core and returns once all cores are ready. `peers` is set on core 0 if there may be other nodes.
 pub async fn start<D: Disk>(
     runtime: &Runtime,
     disks: Disks<D>,
@@ -58,11 +58,11 @@ pub async fn start<D: Disk>(
     if meta.is_some() {
         core.cores.note_start();
     }
-    // With others the catalogue may need them first: then it is done when it can be.
+    // In a cluster this needs a quorum, so it is deferred.
     if meta.as_ref().is_some_and(MetaStore::is_alone)
         && let Err(error) = deletes::settle(&core.cores).await
     {
-        tracing::warn!(%error, "begun deletes are not forgotten yet; the next start tries again");
+        tracing::warn!(%error, "failed to clean up interrupted deletes; will retry at the next startup");
     }
     core.checkpoint.pass(core.cores.this()).await.map_err(told)?;
     Ok(Started { core, meta })

@@ -1,4 +1,4 @@
-//! Tells systemd how far the server is: a unit of `Type=notify` counts as started when the server says so.
+//! Sends state notifications to systemd, for units with `Type=notify`.
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,19 +6,19 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// What systemd waits for.
+/// States defined by the `sd_notify` protocol.
 pub const READY: &str = "READY=1";
 pub const STOPPING: &str = "STOPPING=1";
 
-/// Does nothing where no supervisor asks for it. A server that cannot say so serves all the same.
+/// Notifies systemd if `NOTIFY_SOCKET` is set. A failure is only logged.
 pub fn tell(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&socket, state) {
-        tracing::warn!(%error, ?socket, state, "the supervisor cannot be told");
+        tracing::warn!(%error, ?socket, state, "failed to notify systemd");
     }
 }
 
-/// A name that begins with `@` is in the abstract namespace, any other one is a path.
+/// Sends `state` to `socket`, which is a path or, if it starts with `@`, an abstract socket name.
 fn send(socket: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,

@@ -1,4 +1,4 @@
-//! TLS of the listeners: certificates out of PEM files, versions and ciphers as `[tls]` has them.
+//! Builds TLS configurations from PEM files and the versions and ciphers in `[tls]`.
 
 use std::fs;
 use std::path::Path;
@@ -17,18 +17,18 @@ use super::pem;
 use crate::cluster::NodeTls;
 use crate::config::{Config, Tls};
 
-/// What `[tls]` asks for, checked.
+/// The validated `[tls]` settings.
 struct Rules {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
 }
 
-/// Refuses versions and ciphers there are not.
+/// Rejects unsupported TLS versions and ciphers.
 pub fn examine(tls: &Tls) -> Result<(), String> {
     Rules::new(tls).map(drop)
 }
 
-/// Of the HTTP listener, when it is HTTPS.
+/// Returns the HTTP listener's TLS configuration, if HTTPS is enabled.
 pub fn of_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
     let rules = Rules::new(&config.tls)?;
     let http = &config.http;
@@ -36,7 +36,7 @@ pub fn of_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, Str
     http.https_enabled.then(server).transpose()
 }
 
-/// Of the listeners beside HTTP.
+/// Returns the TLS configurations of the TCP and OpenTSDB listeners.
 pub fn of_inputs(config: &Config) -> Result<InputTls, String> {
     let rules = Rules::new(&config.tls)?;
     let tcp = config.tcp.iter().map(|section| {
@@ -55,7 +55,7 @@ pub fn of_inputs(config: &Config) -> Result<InputTls, String> {
     })
 }
 
-/// Of what is sent to subscribers.
+/// Returns the client TLS configuration for subscriptions, if they are enabled.
 pub fn of_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
     let section = &config.subscriber;
     section
@@ -64,7 +64,7 @@ pub fn of_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>
         .transpose()
 }
 
-/// Of the connections between nodes, if they have certificates.
+/// Returns the TLS configuration for connections between nodes, if a certificate is configured.
 pub fn of_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
     let section = &config.nodes;
     let is_on = !section.certificate.as_os_str().is_empty();
@@ -73,7 +73,7 @@ pub fn of_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
         .transpose()
 }
 
-/// Where systems keep the certificates they trust.
+/// Common locations of the system CA bundle.
 const SYSTEM_CERTIFICATES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
@@ -93,12 +93,12 @@ impl Rules {
             for cipher in &tls.ciphers {
                 if !known.iter().any(|known| is_named(known, cipher)) {
                     return Err(format!(
-                        "tls.ciphers: {cipher} is not supported; supported are {}",
+                        "tls.ciphers: {cipher} is not supported; supported ciphers are {}",
                         known.join(", ")
                     ));
                 }
             }
-            // Those of TLS 1.3 are not a matter of choice, as in InfluxDB.
+            // TLS 1.3 suites are not configurable, as in InfluxDB.
             provider.cipher_suites.retain(|suite| {
                 let name = format!("{:?}", suite.suite());
                 suite.tls13().is_some() || tls.ciphers.iter().any(|cipher| is_named(&name, cipher))
@@ -107,7 +107,8 @@ impl Rules {
         Ok(Self { provider: Arc::new(provider), versions })
     }
 
-    /// Trusts `ca_certs`, or what the system trusts; with `skip_verify` everybody.
+    /// Builds a client configuration that trusts `ca_certs`, or the system CAs if it is empty. `skip_verify`
+    /// disables certificate verification.
     fn client(&self, ca_certs: &str, skip_verify: bool) -> Result<Arc<rustls::ClientConfig>, String> {
         let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
@@ -119,7 +120,7 @@ impl Rules {
         }
         let mut trusted = rustls::RootCertStore::empty();
         if ca_certs.is_empty() {
-            // A system without any trusts nobody.
+            // Without a system CA bundle, no server is trusted.
             let of_system =
                 SYSTEM_CERTIFICATES.iter().find_map(|file| fs::read(file).ok()).unwrap_or_default();
             trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(&of_system).flatten());
@@ -127,13 +128,14 @@ impl Rules {
             let told = |what: String| format!("subscriber.ca-certs {what}");
             let given = pem::certificates(Path::new(ca_certs)).map_err(told)?;
             if trusted.add_parsable_certificates(given).0 == 0 {
-                return Err(told(format!("{ca_certs}: none of its certificates is of X.509 version 3")));
+                return Err(told(format!("{ca_certs}: no valid X.509 v3 certificate found")));
             }
         }
         Ok(Arc::new(builder.with_root_certificates(trusted).with_no_client_auth()))
     }
 
-    /// An empty `key` stands in the certificate's file. `name` is what the configuration calls that.
+    /// Builds a server configuration. If `key` is empty, the key is read from the certificate file. `name` is
+    /// the configuration key to cite in errors.
     fn server(
         &self,
         name: &str,
@@ -149,7 +151,7 @@ impl Rules {
             .map_err(|error| format!("{}: {error}", certificate.display()))
     }
 
-    /// Both ends show certificates that `ca` has signed.
+    /// Builds a mutual TLS configuration in which both ends present certificates signed by `ca`.
     fn nodes(&self, certificate: &Path, key: &Path, ca: &Path) -> Result<NodeTls, String> {
         let mut trusted = rustls::RootCertStore::empty();
         if trusted.add_parsable_certificates(pem::certificates(ca)?).0 == 0 {
@@ -179,13 +181,13 @@ impl Rules {
 
 type Certificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// An empty `key` stands in the certificate's file.
+/// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
 fn certificate_and_key(certificate: &Path, key: &Path) -> Result<Certificate, String> {
     let key = if key.as_os_str().is_empty() { certificate } else { key };
     Ok((pem::certificates(certificate)?, pem::private_key(key)?))
 }
 
-/// Believes every server: `insecure-skip-verify`.
+/// Accepts any server certificate. Implements `insecure-skip-verify`.
 #[derive(Debug)]
 struct Credulous(Arc<CryptoProvider>);
 
@@ -224,17 +226,17 @@ impl ServerCertVerifier for Credulous {
     }
 }
 
-/// The minor version: `tls1.2` is 2. Older ones are not offered by anything here, so asking for them is an error.
+/// Parses a TLS version into its minor number (2 for `tls1.2`). Older versions are unsupported.
 fn version(text: &str, key: &str) -> Result<Option<u8>, String> {
     match text.to_ascii_lowercase().as_str() {
         "" => Ok(None),
         "tls1.2" => Ok(Some(2)),
         "tls1.3" => Ok(Some(3)),
-        _ => Err(format!("tls.{key} must be \"tls1.2\" or \"tls1.3\", it is {text:?}")),
+        _ => Err(format!("tls.{key} must be \"tls1.2\" or \"tls1.3\", got {text:?}")),
     }
 }
 
-/// Configurations call the suites of TLS 1.3 `TLS_…`, not `TLS13_…`.
+/// Compares cipher suite names. Configurations write TLS 1.3 suites as `TLS_…`, and rustls as `TLS13_…`.
 fn is_named(known: &str, wanted: &str) -> bool {
     known.eq_ignore_ascii_case(wanted)
         || known.strip_prefix("TLS13_").is_some_and(|known| wanted.strip_prefix("TLS_") == Some(known))

@@ -39,8 +39,8 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
     if fs::canonicalize(link).is_ok_and(|known| known == wal) {
         if is_empty {
             return Err(format!(
-                "the WAL of this data was in {}, which is empty now: is its disk mounted? (A folder named 0 in it starts \
-                 without what the WAL held.)",
+                "the WAL directory {} is unexpectedly empty: is its disk mounted? To start anyway \
+                 and lose the writes in the WAL, create a directory named 0 in it",
                 wal.display()
             ));
         }
@@ -64,8 +64,8 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
                 false => String::new(),
             };
             return Err(format!(
-                "data.wal-dir is {}, but the WAL of this data is in {}: move what is in there, or set the key \
-                 back{advice}",
+                "data.wal-dir is {}, but the existing WAL is in {}: move its contents, or restore \
+                 the previous setting{advice}",
                 wal.display(),
                 before.display()
             ));
@@ -174,20 +174,20 @@ mod tests {
         for name in ["old/0", "new", "wal/0"] {
             fs::create_dir_all(place(name)).unwrap();
         }
-        // From below the data folder to another disk.
-        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move what is in there"));
+        // Move the WAL from the data directory to another disk.
+        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move its contents"));
         fs::rename(link.join("0"), place("new/0")).unwrap();
         link_wal(&link, &place("new"), false).unwrap();
         assert_eq!(wal_ids(&link), [0]);
-        // On to the next one, with its folder.
+        // Move the whole WAL directory again.
         fs::remove_dir_all(place("old")).unwrap();
         fs::rename(place("new"), place("old")).unwrap();
         link_wal(&link, &place("old"), false).unwrap();
         assert_eq!(wal_ids(&link), [0]);
-        // A disk that is not mounted is not a WAL without entries.
+        // An unmounted disk must not be mistaken for an empty WAL.
         fs::rename(place("old"), place("unmounted")).unwrap();
         fs::create_dir(place("new")).unwrap();
-        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move what is in there"));
+        assert!(link_wal(&link, &place("new"), false).unwrap_err().contains("move its contents"));
         fs::create_dir(place("old")).unwrap();
         assert!(link_wal(&link, &place("old"), false).unwrap_err().contains("is its disk mounted?"));
     }

@@ -1,4 +1,4 @@
-//! Nodes that begin, join and come back over a network of addresses, without sockets.
+//! Tests of bootstrapping, joining and rejoining over a simulated network.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -16,10 +16,10 @@ use crate::runtime::sim::Simulation;
 
 type Calls = Rc<OnceCell<Rc<CatalogueCalls>>>;
 
-/// Who answers at which address.
+/// The RPC handler at each address.
 type Hosts = Rc<RefCell<BTreeMap<String, Calls>>>;
 
-/// One node's way to the others.
+/// One node's view of the simulated network.
 struct Network {
     runtime: Runtime,
     hosts: Hosts,
@@ -73,10 +73,10 @@ impl Nodes for Network {
         let (from, runtime) = (self.this(), self.runtime.clone());
         Box::pin(async move {
             runtime.sleep(Duration::from_millis(1)).await;
-            let calls = calls.ok_or_else(|| CallError::NotSent("nobody is there".to_owned()))?;
+            let calls = calls.ok_or_else(|| CallError::NotSent("connection refused".to_owned()))?;
             let mut answer = Collected::default();
             let answered = runtime.timeout(time, calls.serve(from, call, body, &mut answer)).await;
-            answered.map(|()| answer.0).ok_or_else(|| CallError::Unknown("late".to_owned()))
+            answered.map(|()| answer.0).ok_or_else(|| CallError::Unknown("timed out".to_owned()))
         })
     }
 
@@ -97,7 +97,7 @@ impl Nodes for Network {
     }
 }
 
-/// The folders of a node.
+/// A node's directories.
 #[derive(Clone)]
 struct Folders {
     meta: SimDisk,
@@ -146,17 +146,17 @@ impl Town {
         let neighbours = Neighbours { nodes, join, calls, dropped: Rc::new(|why| panic!("{why}")) };
         let begun =
             begin(&self.runtime, folders.meta.clone(), &folders.data, &about, Some(neighbours)).await?;
-        // What the services above the cores do when the catalogue changes.
+        // Propagate metadata changes, as the core services do in production.
         let (applied, this) = (begun.0.applied(), begun.1.node);
         self.runtime.spawn(Priority::Control, async move {
             while applied.recv_async().await.is_ok() {
-                follows.follow(this, &known.get().expect("it has begun").present());
+                follows.follow(this, &known.get().expect("the meta store is open").present());
             }
         });
         Ok(begun)
     }
 
-    /// Nobody answers at any address any more.
+    /// Makes every address unreachable.
     fn all_gone(&self) {
         self.hosts.borrow_mut().clear();
     }
@@ -186,7 +186,7 @@ fn a_node_that_joins_has_the_catalogue_and_an_id_it_keeps() {
         assert!(first.current().database("through b").is_some());
         drop(second);
 
-        // Its meta folder is gone; its id is not.
+        // The node keeps its ID after losing its meta directory.
         let folders = Folders { meta: SimDisk::new(20), data: folders.data.crash() };
         let (_, beginning) = town.start("b", &["a"], &folders).await.unwrap();
         assert_eq!(beginning.node, id);
@@ -203,7 +203,7 @@ fn folders_of_another_cluster_do_not_join() {
         let (other, _) = town.start("b", &[], &folders).await.unwrap();
         let empty = folders.after_power_cut();
         drop(other);
-        let (other, joined) = town.start("b", &["a"], &empty).await.expect("it held nothing");
+        let (other, joined) = town.start("b", &["a"], &empty).await.expect("an empty node can join");
         assert_eq!(joined.node, NodeId(2));
         drop(other);
 
@@ -230,11 +230,11 @@ fn nodes_that_all_moved_find_each_other_again_by_any_of_them() {
         town.all_gone();
         drop(nodes);
 
-        // Two of the three, under other names.
+        // Restart two of the three nodes at new addresses.
         let again: Vec<Folders> = folders.iter().map(Folders::after_power_cut).collect();
         let (second, beginning) = town.start("y", &["z"], &again[1]).await.unwrap();
-        assert_eq!((beginning.node, beginning.is_current), (NodeId(2), false), "nobody else is there");
-        assert!(beginning.data.database("db").is_some(), "it serves what it knows");
+        assert_eq!((beginning.node, beginning.is_current), (NodeId(2), false), "no quorum yet");
+        assert!(beginning.data.database("db").is_some(), "local metadata is served");
         let (third, _) = town.start("z", &["y"], &again[2]).await.unwrap();
         third.propose(create("new")).await.outcome.unwrap();
         town.runtime.sleep(Duration::from_secs(1)).await;
