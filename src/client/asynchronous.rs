@@ -1,4 +1,4 @@
-//! The same for tasks, on any runtime.
+//! An async client that works with any runtime.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), tidemark_client::Error> {
@@ -42,24 +42,25 @@ use self::connections::{Lease, Request, lock};
 use self::threads::Task;
 use crate::buffer::Buffer;
 use crate::retries::Retries;
-use crate::{Batching, Error, Point, Series, SeriesParts, Unwritten, UnwrittenBatch, Value, row};
+use crate::{Error, Point, Series, SeriesParts, Unwritten, UnwrittenBatch, Value, WriterOptions, row};
 
-/// See [`crate::Client`], whose [`asynchronous`](crate::Client::asynchronous) makes it.
+/// The async version of [`crate::Client`]. Create one with [`crate::Client::asynchronous`].
 #[derive(Debug, Clone)]
 pub struct Client(pub(crate) crate::Client);
 
 impl Client {
+    /// Checks that the server is reachable and returns its version.
     pub async fn ping(&self) -> Result<String, Error> {
         send(&self.0, Instant::now(), |client| client.ping()).await
     }
 
-    /// See [`crate::Client::write`].
+    /// Writes points in one request. See [`crate::Client::write`].
     pub async fn write<P: Borrow<Point>>(&self, points: impl IntoIterator<Item = P>) -> Result<(), Error> {
         let lines = self.0.lines(points)?;
         self.write_lines(lines).await
     }
 
-    /// See [`crate::Client::write_lines`].
+    /// Writes raw line protocol. See [`crate::Client::write_lines`].
     pub async fn write_lines(&self, lines: impl Into<String>) -> Result<(), Error> {
         let lines = Arc::new(lines.into());
         let mut retries = Retries::new(self.0.retry_time());
@@ -72,21 +73,24 @@ impl Client {
         }
     }
 
+    /// Creates a query or other InfluxQL statement without sending it.
     pub fn query(&self, text: impl Into<String>) -> Query {
         Query(self.0.query(text))
     }
 }
 
-/// See [`crate::Query`].
+/// The async version of [`crate::Query`].
 #[derive(Debug)]
-#[must_use = "nothing is asked before `rows` or `run`"]
+#[must_use = "a query is not sent until `rows` or `execute` is called"]
 pub struct Query(crate::Query);
 
 impl Query {
+    /// Binds a value to the parameter `$name`. See [`crate::Query::bind`].
     pub fn bind(self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         Self(self.0.bind(name, value))
     }
 
+    /// Sends the query and streams the result as rows of type `T`. See [`crate::Query::rows`].
     pub async fn rows<T: DeserializeOwned + Send + 'static>(self) -> Result<Rows<T>, Error> {
         let client = self.0.client().clone();
         let (request, queued) = (Request::new(client.connections()), Instant::now());
@@ -100,13 +104,20 @@ impl Query {
         Ok(Rows { reader: Some(reader), series: Series::default(), values, read_row: row::read })
     }
 
+    /// Deprecated alias of [`execute`](Self::execute).
+    #[deprecated(note = "renamed to `execute`")]
     pub async fn run(self) -> Result<(), Error> {
+        self.execute().await
+    }
+
+    /// Executes the statement and discards any rows. See [`crate::Query::execute`].
+    pub async fn execute(self) -> Result<(), Error> {
         let client = self.0.client().clone();
-        send(&client, Instant::now(), move |client| self.0.with_client(client).run()).await
+        send(&client, Instant::now(), move |client| self.0.with_client(client).execute()).await
     }
 }
 
-/// See [`crate::Rows`]. Dropping it cancels the query.
+/// The async version of [`crate::Rows`]. Dropping it cancels the query.
 pub struct Rows<T> {
     /// `None` after the end of the response or an error from the server.
     reader: Option<PartReader>,
@@ -117,7 +128,8 @@ pub struct Rows<T> {
 }
 
 impl<T> Rows<T> {
-    /// Returns `None` after the last row. Dropping this future loses no row and does not cancel the query.
+    /// Returns the next row, or `None` after the last one. Dropping this future loses no row and does not
+    /// cancel the query.
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
         loop {
             if let Some(values) = self.values.next() {
@@ -172,7 +184,7 @@ impl PartReader {
     }
 }
 
-/// See [`crate::Writer`]. Tasks may share it.
+/// The async version of [`crate::Writer`]. It can be shared between tasks.
 ///
 /// Call [`close`](Self::close) before the program exits. A writer that is only dropped sends its remaining
 /// points in the background.
@@ -180,30 +192,36 @@ impl PartReader {
 pub struct Writer(Arc<Buffer>);
 
 impl Writer {
-    pub fn new(client: Client, batching: Batching) -> Self {
-        Self(Buffer::start(client.0, batching, None).0)
+    /// Creates a writer and starts its background thread.
+    pub fn new(client: Client, options: WriterOptions) -> Self {
+        Self(Buffer::start(client.0, options, None).0)
     }
 
-    /// See [`crate::Writer::with_error_callback`].
+    /// Creates a writer that calls `on_error` with each failed batch. See
+    /// [`crate::Writer::with_error_callback`].
     pub fn with_error_callback(
         client: Client,
-        batching: Batching,
+        options: WriterOptions,
         on_error: impl FnMut(&UnwrittenBatch) + Send + 'static,
     ) -> Self {
-        Self(Buffer::start(client.0, batching, Some(Box::new(on_error))).0)
+        Self(Buffer::start(client.0, options, Some(Box::new(on_error))).0)
     }
 
-    /// See [`crate::Writer::write`]. The point is accepted when the future ends, not if it is dropped before.
+    /// Buffers a point. See [`crate::Writer::write`].
+    ///
+    /// If the future is dropped before it completes, the point is not buffered.
     pub async fn write(&self, point: &Point) -> Result<(), Error> {
         let line = self.0.line(point)?;
         self.0.wait_until_async(|state| self.0.try_accept(state, &line)).await
     }
 
+    /// Sends all buffered points and waits for the outcome. See [`crate::Writer::flush`].
     pub async fn flush(&self) -> Result<(), Unwritten> {
         let flush = self.0.begin_flush();
         self.0.wait_until_async(|state| flush.try_end(state)).await
     }
 
+    /// Flushes the writer and shuts it down.
     pub async fn close(self) -> Result<(), Unwritten> {
         self.flush().await
     }

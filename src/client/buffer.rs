@@ -1,13 +1,13 @@
-//! What a writer has accepted, and the thread that sends it. One per writer.
+//! A writer's buffer of accepted points, and the background thread that sends them.
 //!
 //! ```text
-//! write ──► batches that wait ──► the one being sent ──► stored
+//! write ──► queued batches ─────► batch in flight ─────► stored
 //!                   ▲                 │     └──────────► failed: error callback, `Failures`
 //!                   └── two halves ───┘ too large
 //! ```
 //!
-//! Every accepted point is in exactly one of these places, and points are sent in order. While the buffer is
-//! full, a thread or task that writes waits, and tries again whenever a batch is settled.
+//! Every accepted point is in exactly one of these states, and points are sent in order. While the buffer is
+//! full, writes wait and try again each time a batch completes (is stored or fails).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -18,37 +18,37 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::failures::{self, Failures};
-use crate::{Batching, Client, Error, Point, Unwritten, UnwrittenBatch, point};
+use crate::{Client, Error, Point, Unwritten, UnwrittenBatch, WriterOptions, point};
 
 pub(crate) type ErrorCallback = Box<dyn FnMut(&UnwrittenBatch) + Send>;
 
-/// Servers take bodies of 25 MB unless told otherwise.
+/// Stays well below the server's default request body limit of 25 MB.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Buffer {
     client: Client,
-    batching: Batching,
+    options: WriterOptions,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// The last one takes further points.
+    /// Batches that have not been sent. New points are appended to the last one.
     waiting: VecDeque<Batch>,
-    /// Of batches that wait or are on their way.
+    /// The total size of the batches that are queued or in flight.
     pending_bytes: usize,
     failures: Failures,
-    /// Points since the beginning; those that are settled are stored or unwritten.
+    /// Running totals of points accepted and points completed (stored or failed).
     accepted: u64,
     settled: u64,
-    /// Points up to this one are sent without waiting for more.
+    /// The first this many accepted points are sent without waiting for their batch to fill.
     hurried: u64,
     /// The flushes in progress, by waiter id.
     flushes: BTreeMap<u64, Deadline>,
     is_closing: bool,
-    /// Tasks that wait until a batch is settled, by waiter id.
+    /// Tasks that are waiting for a batch to complete, by waiter id.
     tasks: BTreeMap<u64, Waker>,
     next_waiter_id: u64,
 }
@@ -119,24 +119,24 @@ impl Flush<'_> {
         state.settled >= self.points
     }
 
-    /// `None` while some of the points are not settled.
+    /// Returns the result of the flush, or `None` if some of its points have not completed.
     pub fn try_end(&self, state: &mut State) -> Option<Result<(), Unwritten>> {
         self.is_done(state).then(|| state.failures.take())
     }
 }
 
 impl Buffer {
-    fn new(client: Client, batching: Batching) -> Self {
-        Self { client, batching, state: Mutex::default(), changed: Condvar::new() }
+    fn new(client: Client, options: WriterOptions) -> Self {
+        Self { client, options, state: Mutex::default(), changed: Condvar::new() }
     }
 
     /// Creates a buffer and starts the thread that sends its batches.
     pub fn start(
         client: Client,
-        batching: Batching,
+        options: WriterOptions,
         on_error: Option<ErrorCallback>,
     ) -> (Arc<Self>, JoinHandle<()>) {
-        let buffer = Arc::new(Self::new(client, batching));
+        let buffer = Arc::new(Self::new(client, options));
         let sender = Arc::clone(&buffer);
         (buffer, thread::spawn(move || sender.send_batches(on_error)))
     }
@@ -147,7 +147,7 @@ impl Buffer {
         Ok(line)
     }
 
-    /// Tries a step until it has a result. The thread waits in between.
+    /// Calls `step` after every state change until it returns a value, blocking the thread in between.
     pub fn wait_until<T>(&self, mut step: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut state = self.state();
         loop {
@@ -175,11 +175,11 @@ impl Buffer {
         .await
     }
 
-    /// `None` while there is no room.
+    /// Appends a line to the last batch. Returns `None` if the buffer is full and the caller must wait.
     pub fn try_accept(&self, state: &mut State, line: &str) -> Option<Result<(), Error>> {
         let kept = state.pending_bytes + state.failures.retryable_bytes();
-        // A line that is longer than the buffer goes alone.
-        if kept > 0 && kept + line.len() > self.batching.buffer_bytes {
+        // An empty buffer accepts any line, even one that exceeds the limit.
+        if kept > 0 && kept + line.len() > self.options.buffer_bytes {
             if state.pending_bytes == 0 {
                 return Some(Err(Error::BufferFull));
             }
@@ -190,10 +190,10 @@ impl Buffer {
         if state.waiting.back().is_none_or(|batch| self.is_full(batch)) {
             state.waiting.push_back(Batch { lines: String::new(), ends: Vec::new(), begun: Instant::now() });
         }
-        let batch = state.waiting.back_mut().expect("BUG: a batch was just made");
+        let batch = state.waiting.back_mut().expect("BUG: the queue cannot be empty here");
         batch.lines.push_str(line);
         batch.ends.push(batch.lines.len());
-        // The sender sleeps until the first point's time is over, or a batch is full.
+        // Wake the sender when a batch starts its interval or becomes full.
         if batch.points() == 1 || self.is_full(batch) {
             self.changed.notify_all();
         }
@@ -213,19 +213,20 @@ impl Buffer {
         Flush { points, _waiter: waiter }
     }
 
-    /// Sends what waits; the sender's thread ends then.
+    /// Signals the sender thread to send the remaining batches and exit.
     pub fn close(&self) {
         self.state().is_closing = true;
         self.changed.notify_all();
     }
 
-    /// The sender's thread.
+    /// Runs the sender thread's main loop.
     fn send_batches(&self, mut on_error: Option<ErrorCallback>) {
         let mut last = Ok(());
         while let Some((batch, retry_for)) = self.next_batch() {
-            // Who flushes waits once for a server that is away, not once for every batch.
+            // If the server is down and a flush's deadline has passed, fail the remaining batches without
+            // sending them. Otherwise the flush would wait for one timeout per batch.
             let is_over = retry_for.is_zero() && !self.client.retry_time().is_zero();
-            if !is_over || !last.as_ref().is_err_and(Error::is_temporary) {
+            if !is_over || !last.as_ref().is_err_and(Error::is_retryable) {
                 last = self.client.write_lines_for(&batch.lines, retry_for);
             }
             match &last {
@@ -235,7 +236,8 @@ impl Buffer {
         }
     }
 
-    /// Waits for the next batch whose time has come, and how long it may be tried again; `None` when the writer is closed.
+    /// Waits until a batch is due, and returns it with its retry time limit. Returns `None` once the writer
+    /// is closed and the queue is empty.
     fn next_batch(&self) -> Option<(Batch, Duration)> {
         let mut state = self.state();
         loop {
@@ -248,10 +250,10 @@ impl Buffer {
             };
             let age = batch.begun.elapsed();
             let is_hurried = state.settled < state.hurried || state.is_closing;
-            if is_hurried || self.is_full(batch) || age >= self.batching.interval {
+            if is_hurried || self.is_full(batch) || age >= self.options.interval {
                 break;
             }
-            let rest = self.batching.interval - age;
+            let rest = self.options.interval - age;
             state = self.changed.wait_timeout(state, rest).unwrap_or_else(PoisonError::into_inner).0;
         }
         let flushes = state.flushes.values().filter(|flush| state.settled < flush.points);
@@ -286,7 +288,7 @@ impl Buffer {
         let mut warning = None;
         match failed {
             Some(batch) if is_reported => state.failures.count(batch),
-            Some(batch) => warning = state.failures.keep(batch, self.batching.buffer_bytes),
+            Some(batch) => warning = state.failures.keep(batch, self.options.buffer_bytes),
             None => {}
         }
         let tasks = std::mem::take(&mut state.tasks);
@@ -299,11 +301,11 @@ impl Buffer {
     }
 
     fn is_full(&self, batch: &Batch) -> bool {
-        batch.points() >= self.batching.points || batch.lines.len() >= BATCH_BYTES_MAX
+        batch.points() >= self.options.points || batch.lines.len() >= BATCH_BYTES_MAX
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing that may panic leaves the state half changed.
+        // Poisoning is harmless because no code that can panic leaves the state partially updated.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -320,11 +322,11 @@ mod tests {
 
     #[test]
     fn who_flushes_waits_once_for_a_server_that_is_away() {
-        // Connections wait here, and nobody answers.
+        // This listener queues connections but never responds.
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = Client::new(&silent.local_addr().unwrap().to_string());
         let client = client.timeout(Duration::from_millis(100)).retry_for(Duration::from_nanos(1));
-        let buffer = Buffer::new(client, Batching { points: 1, ..Batching::default() });
+        let buffer = Buffer::new(client, WriterOptions { points: 1, ..WriterOptions::default() });
         for _ in 0..3 {
             buffer.wait_until(|state| buffer.try_accept(state, "m v=1\n")).unwrap();
         }
@@ -339,7 +341,7 @@ mod tests {
     #[test]
     fn a_cancelled_flush_does_not_shorten_retries() {
         let retry_for = Duration::from_secs(60);
-        let buffer = Buffer::new(Client::new("127.0.0.1").retry_for(retry_for), Batching::default());
+        let buffer = Buffer::new(Client::new("127.0.0.1").retry_for(retry_for), WriterOptions::default());
         buffer.wait_until(|state| buffer.try_accept(state, "m v=1\n")).unwrap();
         drop(buffer.begin_flush());
         assert_eq!(buffer.next_batch().unwrap().1, retry_for);

@@ -1,4 +1,4 @@
-//! The client: its settings, and requests that are sent until they are answered.
+//! The blocking client: settings, requests and retries.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -17,17 +17,17 @@ use crate::request::{Target, refusal};
 use crate::retries::Retries;
 use crate::{Consistency, Error, Point, Precision, Query, asynchronous, line, point, transport};
 
-/// Longest time until a server accepts a connection.
+/// The timeout for establishing a connection.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// Of a refusal, what is read.
+/// The maximum number of bytes read from the body of an error response.
 const REFUSAL_BYTES_MAX: u64 = 1 << 20;
 
-/// Where Linux distributions keep the certificates they trust.
+/// Locations of the system CA bundle on common Linux distributions.
 const CERTIFICATE_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// A server as a program speaks to it. Cheap to clone; clones share their connections.
+/// A blocking client for one server. Clones are cheap and share a connection pool.
 #[derive(Clone)]
 pub struct Client {
     agent: Agent,
@@ -39,9 +39,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// `url` is that of the server, such as `http://127.0.0.1:8086`. Nothing is sent yet.
+    /// Creates a client for the server at `url`, such as `http://127.0.0.1:8086`, without connecting to it.
     ///
-    /// For `https` the machine's certificates are trusted, or those in the file that `SSL_CERT_FILE` names.
+    /// For `https`, the client trusts the certificates in the file named by `SSL_CERT_FILE`, or else the
+    /// system's CA bundle.
     pub fn new(url: &str) -> Self {
         let url = match url.contains("://") {
             true => url.to_owned(),
@@ -58,84 +59,101 @@ impl Client {
         }
     }
 
-    /// For `https`: trusts these certificates alone, such as that of the server. `pem` is the text of a file.
-    pub fn trust(mut self, pem: &[u8]) -> Result<Self, Error> {
+    /// Deprecated alias of [`add_root_certificate`](Self::add_root_certificate).
+    #[deprecated(note = "renamed to `add_root_certificate`")]
+    pub fn trust(self, pem: &[u8]) -> Result<Self, Error> {
+        self.add_root_certificate(pem)
+    }
+
+    /// Trusts the PEM-encoded certificates in `pem` for `https`, such as a server's self-signed certificate.
+    ///
+    /// They replace the system's certificates and those of any earlier call, so pass all of them in one
+    /// bundle. Returns [`Error::Invalid`] if `pem` contains no certificate.
+    pub fn add_root_certificate(mut self, pem: &[u8]) -> Result<Self, Error> {
         let trusted = certificates(pem);
         if trusted.is_empty() {
-            return Err(Error::Invalid("there is no certificate to trust".to_owned()));
+            return Err(Error::Invalid("no certificate found in the PEM data".to_owned()));
         }
         self.agent = agent(trusted);
         self.connections = Connections::new(self.agent.config().clone());
         Ok(self)
     }
 
-    /// Where points are written, and what queries are about.
+    /// Sets the database for writes and queries.
     pub fn database(mut self, name: impl Into<String>) -> Self {
         self.target.database = name.into();
         self
     }
 
-    /// Instead of the database's default one.
+    /// Sets the retention policy to use instead of the database's default.
     pub fn retention_policy(mut self, name: impl Into<String>) -> Self {
         self.target.retention_policy = name.into();
         self
     }
 
-    pub fn user(mut self, name: &str, password: &str) -> Self {
+    /// Deprecated alias of [`basic_auth`](Self::basic_auth).
+    #[deprecated(note = "renamed to `basic_auth`")]
+    pub fn user(self, name: &str, password: &str) -> Self {
+        self.basic_auth(name, password)
+    }
+
+    /// Sets the username and password for HTTP basic authentication.
+    pub fn basic_auth(mut self, name: &str, password: &str) -> Self {
         self.target.authorize(name, password);
         self
     }
 
-    /// Of the timestamps that are written. Nanoseconds, unless it is set.
+    /// Sets the precision of written timestamps. The default is nanoseconds.
     pub fn precision(mut self, precision: Precision) -> Self {
         self.target.precision = precision;
         self
     }
 
-    /// Of writes to a cluster; unless it is set, the server decides.
+    /// Sets the consistency level for writes to a cluster. By default, the server chooses it.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.target.consistency = Some(consistency);
         self
     }
 
-    /// Longest time for one try of a write, and until the answer to a query begins. 30 seconds, unless it is set.
+    /// Sets the timeout for each write attempt, and for the start of a query's response. The default is 30
+    /// seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// How long a write is tried again while the server is away or has no room: no try begins later. 60 seconds, unless it is
-    /// set; zero for one try.
+    /// Sets how long a write is retried while the server is unreachable or overloaded. No attempt starts
+    /// after this time. The default is 60 seconds; zero disables retries.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.retry_for = time;
         self
     }
 
-    /// The server's version.
+    /// Checks that the server is reachable and returns its version.
     pub fn ping(&self) -> Result<String, Error> {
         let response = self.send(&self.target.ping()?, Some(self.timeout))?;
         let version = response.headers().get("X-Influxdb-Version").and_then(|value| value.to_str().ok());
         Ok(version.unwrap_or_default().to_owned())
     }
 
-    /// Writes points in one request; afterwards they are stored.
+    /// Writes points in one request and waits until they are stored.
     ///
-    /// If one of them cannot be said in line protocol, none is sent.
+    /// If any point cannot be encoded as line protocol, returns [`Error::Invalid`] and sends nothing.
     pub fn write<P: Borrow<Point>>(&self, points: impl IntoIterator<Item = P>) -> Result<(), Error> {
         self.write_lines(&self.lines(points)?)
     }
 
-    /// Writes line protocol as it is; timestamps count in the client's precision.
+    /// Writes raw line protocol. Its timestamps must be in the client's [precision](Self::precision).
     pub fn write_lines(&self, lines: &str) -> Result<(), Error> {
         self.write_lines_for(lines, self.retry_for)
     }
 
-    /// Begins a query, or any other statement.
+    /// Creates a query or other InfluxQL statement without sending it.
     pub fn query(&self, text: impl Into<String>) -> Query {
         Query::new(self.clone(), text.into())
     }
 
-    /// The same client for tasks.
+    /// Converts this client into an async client with the same settings.
     pub fn asynchronous(self) -> asynchronous::Client {
         asynchronous::Client(self)
     }
@@ -173,7 +191,8 @@ impl Client {
         Ok(lines)
     }
 
-    /// A point without a time gets one here: sent twice, it is stored once.
+    /// Appends a point and a newline. A point without a timestamp gets `now_ns`, which makes retries
+    /// idempotent.
     pub(crate) fn put_line(&self, lines: &mut String, point: &Point, now_ns: i64) -> Result<(), Error> {
         line::put(lines, point, point.time_ns.or(Some(now_ns)), self.target.precision)?;
         lines.push('\n');
@@ -193,12 +212,12 @@ impl Client {
         }
     }
 
-    /// Sends a query, whose answer may take longer than it takes to begin.
+    /// Sends a query. The timeout covers the response headers but not the body, which may stream for longer.
     pub(crate) fn ask(&self, request: &Request<Vec<u8>>) -> Result<Response<ureq::Body>, Error> {
         self.send(request, None)
     }
 
-    /// One try; an answer that is a refusal is an error.
+    /// Sends a request once. Returns an error for any status other than 2xx.
     fn send(
         &self,
         request: &Request<Vec<u8>>,
@@ -217,13 +236,13 @@ impl Client {
         }
         let (head, body) = response.into_parts();
         let mut text = Vec::new();
-        // The status says enough where the rest does not arrive.
+        // If the body cannot be read, the status alone is enough to classify the error.
         let _ = body.into_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
         Err(refusal(head.status.as_u16(), &head.headers, &text))
     }
 }
 
-/// Without the password.
+/// Omits the credentials.
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Target { url, database, .. } = &self.target;
@@ -231,7 +250,7 @@ impl fmt::Debug for Client {
     }
 }
 
-/// Connections, which are shared by clones.
+/// Creates the HTTP agent, which owns the connection pool.
 fn agent(trusted: Vec<Certificate<'static>>) -> Agent {
     let tls = TlsConfig::builder()
         .provider(TlsProvider::Rustls)
@@ -249,7 +268,7 @@ fn agent(trusted: Vec<Certificate<'static>>) -> Agent {
     Agent::with_parts(config, transport::connector(), DefaultResolver::default())
 }
 
-/// What the machine trusts.
+/// Loads the root certificates from `SSL_CERT_FILE` or the system's CA bundle.
 fn trusted_certificates() -> Vec<Certificate<'static>> {
     let named = std::env::var("SSL_CERT_FILE").ok();
     let files = named.iter().map(String::as_str).chain(CERTIFICATE_FILES);

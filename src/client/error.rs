@@ -1,35 +1,42 @@
-//! Why something was not written or answered, and whether it is worth trying again.
+//! The error type, and the classification of errors as retryable or permanent.
 
 use std::fmt;
 use std::io::ErrorKind;
 use std::time::Duration;
 
+/// An error from a write or a query.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Error {
-    /// Nothing was sent: a point that line protocol cannot say, an address that is none, or a server that
-    /// is not trusted.
+    /// The request was not sent, for example because a point cannot be encoded, the URL is invalid, or the
+    /// server's certificate is not trusted.
     Invalid(String),
-    /// The server does not take this, now or later. `message` is what it said.
+    /// The server rejected the request, and a retry will not help. `message` is the server's error message.
     Refused { status: u16, message: String },
-    /// Some points of the batch are stored, the others never will be. `message` is what the server said, `dropped` how many it did
-    /// not take.
+    /// The server stored some points and permanently rejected the others. `message` is the server's error
+    /// message, and `dropped` is the number of rejected points, if known.
     Partial { message: String, dropped: Option<usize> },
-    /// The server was not reached, or has no room now: the same may succeed later.
+    /// The server is unreachable or overloaded. A retry may succeed.
     Unavailable { message: String, status: Option<u16>, retry_after: Option<Duration> },
-    /// The answer broke off, or does not fit the type of the rows.
+    /// The response was truncated or malformed, or a row does not match the requested type.
     Answer(String),
     /// The buffer of a [`Writer`](crate::Writer) is full of batches whose retries ran out while the server
     /// was unavailable. Its `flush` returns them and frees the buffer.
     BufferFull,
-    /// Stands for failed batches whose lines a [`Writer`](crate::Writer) no longer holds. `last` is the error
+    /// Summarizes failed batches whose lines a [`Writer`](crate::Writer) no longer holds. `last` is the error
     /// of the most recent one.
     Summary { batches: usize, last: Box<Error> },
 }
 
 impl Error {
-    /// Whether the same may succeed later.
+    /// Deprecated alias of [`is_retryable`](Self::is_retryable).
+    #[deprecated(note = "renamed to `is_retryable`")]
     pub fn is_temporary(&self) -> bool {
+        self.is_retryable()
+    }
+
+    /// Returns whether the same request may succeed if it is retried.
+    pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }
 
@@ -38,15 +45,15 @@ impl Error {
         matches!(self, Self::Refused { status, message } if *status == 413 || exceeds_size_limit(message))
     }
 
-    /// Returns a temporary error that did not come from a response.
+    /// Returns a retryable error that did not come from a response.
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::Unavailable { message: message.into(), status: None, retry_after: None }
     }
 
-    /// What a refusal means; `text` is what the server said.
+    /// Classifies an error response. `text` is the server's error message.
     pub(crate) fn refusal(status: u16, retry_after: Option<Duration>, text: String) -> Self {
         let message = match text.is_empty() {
-            true => format!("the server answered with status {status}"),
+            true => format!("the server responded with status {status}"),
             false => text,
         };
         match status {
@@ -107,7 +114,7 @@ impl From<ureq::Error> for Error {
     fn from(error: ureq::Error) -> Self {
         use ureq::Error as E;
         match error {
-            // The other side speaks no TLS, or has a certificate that nobody trusts.
+            // The server does not support TLS, or its certificate is not trusted.
             E::Io(error) if error.kind() == ErrorKind::InvalidData => Self::Invalid(error.to_string()),
             E::Io(_) | E::Timeout(_) | E::HostNotFound | E::ConnectionFailed | E::Protocol(_) => {
                 Self::unavailable(error.to_string())

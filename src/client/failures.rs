@@ -13,7 +13,7 @@ use std::mem;
 
 use crate::{Error, Unwritten, UnwrittenBatch};
 
-/// The least space for rejected batches, so that a writer with a tiny buffer still reports their details.
+/// The minimum space for rejected batches, so that a writer with a tiny buffer still reports their details.
 const REJECTED_BYTES_MIN: usize = 1 << 20;
 
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Failures {
     /// Records a batch that the application has not seen. Returns a warning for the first batch since the
     /// last flush whose lines are discarded.
     pub fn keep(&mut self, batch: UnwrittenBatch, buffer_bytes: usize) -> Option<String> {
-        if batch.error.is_temporary() {
+        if batch.error.is_retryable() {
             self.retryable_bytes += batch.lines.len();
         } else if self.rejected_bytes < buffer_bytes.max(REJECTED_BYTES_MIN) {
             self.rejected_bytes += size_of_val(&batch) + batch.lines.len() + batch.error.to_string().len();
@@ -69,7 +69,7 @@ impl Failures {
         self.summary = Some(Summary { batches: batches + 1, points, last: batch.error });
     }
 
-    /// Returns all failures and forgets them.
+    /// Returns and clears all recorded failures.
     pub fn take(&mut self) -> Result<(), Unwritten> {
         (self.retryable_bytes, self.rejected_bytes) = (0, 0);
         let mut batches = mem::take(&mut self.batches);
@@ -93,7 +93,7 @@ impl Drop for Failures {
     }
 }
 
-/// Prints to standard error: the last resort when points are lost and no caller can be told.
+/// Prints to standard error. This is the last resort when lost points cannot be reported to a caller.
 pub(crate) fn warn(message: &str) {
     let _ = writeln!(io::stderr(), "tidemark-client: {message}");
 }

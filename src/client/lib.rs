@@ -13,7 +13,7 @@
 //!
 //! # fn main() -> Result<(), tidemark_client::Error> {
 //! let client = Client::new("http://127.0.0.1:8086").database("weather");
-//! client.query("CREATE DATABASE weather").run()?;
+//! client.query("CREATE DATABASE weather").execute()?;
 //! client.write([Point::new("air").tag("city", "Oslo").field("temperature", -3.5)])?;
 //!
 //! let query = client.query("SELECT city, temperature FROM air WHERE city = $city").bind("city", "Oslo");
@@ -25,13 +25,14 @@
 //! # }
 //! ```
 //!
-//! * [`Point`] writes line protocol: any text stays text.
-//! * [`Client`] sends points and waits until they are stored. It tries again what may succeed later.
-//! * [`Writer`] gathers points of many threads into batches, in a buffer of limited size. It reports
-//!   failed batches from `flush`, or to a callback.
-//! * [`Query`] binds parameters and reads the answer piece by piece, as rows of your own type.
+//! * [`Point`] builds a point and escapes its names and values for line protocol.
+//! * [`Client`] writes points, waits until they are stored, and retries after transient errors.
+//! * [`Writer`] batches points from many threads in a bounded buffer. It reports failed batches from `flush`
+//!   or through a callback.
+//! * [`Query`] binds parameters and streams the result as rows of your own type.
 //!
-//! These calls block; [`asynchronous`] has the same for tasks, on any runtime. The crate knows nothing of the server's code: what it uses are `/write`, `/query` and `/ping`.
+//! These types block. The [`asynchronous`] module has async versions that work with any runtime. The crate
+//! does not depend on the server's code and uses only `/write`, `/query` and `/ping`.
 
 pub mod asynchronous;
 mod buffer;
@@ -54,4 +55,6 @@ pub use point::Point;
 pub use query::{Query, Rows, Series, SeriesParts, identifier};
 pub use request::{Consistency, Precision};
 pub use value::Value;
-pub use writer::{Batching, Unwritten, UnwrittenBatch, Writer};
+#[allow(deprecated, reason = "re-exports the old name for existing users")]
+pub use writer::Batching;
+pub use writer::{Unwritten, UnwrittenBatch, Writer, WriterOptions};

@@ -1,18 +1,19 @@
-//! Points to line protocol.
+//! Encodes points as line protocol.
 //!
 //! `measurement,tag=value field=1.5,other="text" 1000`
 //!
-//! A backslash before a delimiter makes it part of a name. Nothing stands for a backslash itself, so one at a name's end, or
-//! before a delimiter, would hide what follows; and no escape hides a newline for good. Such names are errors.
+//! A backslash escapes a delimiter in a name. The backslash itself cannot be escaped, so one at the end of a
+//! name or before a delimiter would change the meaning of the next character. Newlines cannot be escaped
+//! reliably either. Such names are rejected.
 
 use std::fmt::Write;
 
 use crate::{Error, Point, Precision, Value};
 
-/// Delimiters in tags and in the keys of fields. A measurement may hold an equals sign as it is.
+/// The characters to escape in tags and field keys. Measurements do not escape the equals sign.
 const DELIMITERS: [char; 3] = [',', ' ', '='];
 
-/// Appends a point; after an error `out` is as before.
+/// Appends a point to `out`. Leaves `out` unchanged on error.
 pub(crate) fn put(
     out: &mut String,
     point: &Point,
@@ -30,7 +31,7 @@ pub(crate) fn put(
 fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Precision) -> Result<(), Error> {
     let measurement = point.measurement.as_str();
     if measurement.starts_with(['#', '\t', '\0']) {
-        return Err(cannot_say("measurement", measurement, "begins a comment or a blank"));
+        return Err(cannot_say("measurement", measurement, "starts with a comment marker, tab or NUL"));
     }
     put_name(out, "measurement", measurement, &DELIMITERS[..2])?;
     for (nth, (key, value)) in point.tags.iter().enumerate() {
@@ -54,7 +55,7 @@ fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Pre
         }
     }
     if delimiter == ' ' {
-        return Err(Error::Invalid(format!("a point of {measurement:?} has no field")));
+        return Err(Error::Invalid(format!("a point in measurement {measurement:?} has no fields")));
     }
     if let Some(time_ns) = time_ns {
         let _ = write!(out, " {}", time_ns.div_euclid(precision.nanoseconds()));
@@ -64,16 +65,18 @@ fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Pre
 
 fn check_key<'k>(kind: &str, key: &str, mut earlier: impl Iterator<Item = &'k String>) -> Result<(), Error> {
     if key == "time" {
-        return Err(Error::Invalid(format!("a {kind} cannot be called \"time\": that is the timestamp")));
+        return Err(Error::Invalid(format!(
+            "a {kind} cannot be named \"time\": the name is reserved for the timestamp"
+        )));
     }
     match earlier.any(|other| other == key) {
-        true => Err(Error::Invalid(format!("the {kind} {key:?} is given twice"))),
+        true => Err(Error::Invalid(format!("duplicate {kind} {key:?}"))),
         false => Ok(()),
     }
 }
 
 fn cannot_say(kind: &str, name: &str, why: &str) -> Error {
-    Error::Invalid(format!("line protocol cannot say the {kind} {name:?}: it {why}"))
+    Error::Invalid(format!("cannot encode {kind} {name:?} as line protocol: it {why}"))
 }
 
 fn put_name(out: &mut String, kind: &str, name: &str, delimiters: &[char]) -> Result<(), Error> {
@@ -88,7 +91,7 @@ fn put_name(out: &mut String, kind: &str, name: &str, delimiters: &[char]) -> Re
                 return Err(cannot_say(
                     kind,
                     name,
-                    "has a backslash at its end or before one of , = \" or a blank",
+                    "has a backslash at the end or before a comma, equals sign, double quote or space",
                 ));
             }
             letter if delimiters.contains(&letter) => out.push('\\'),
@@ -105,14 +108,14 @@ fn put_value(out: &mut String, key: &str, value: &Value) -> Result<(), Error> {
         Value::Boolean(value) => write!(out, "{value}"),
         Value::Integer(number) => write!(out, "{number}i"),
         Value::Unsigned(number) => {
-            return Err(Error::Invalid(format!("the field {key:?} is beyond the integers: {number}")));
-        }
-        Value::Float(number) if !number.is_finite() => {
             return Err(Error::Invalid(format!(
-                "the field {key:?} is no number that can be stored: {number}"
+                "field {key:?} is out of range for a signed 64-bit integer: {number}"
             )));
         }
-        // With an exponent where the digits would be many.
+        Value::Float(number) if !number.is_finite() => {
+            return Err(Error::Invalid(format!("field {key:?} is not a finite number: {number}")));
+        }
+        // The `Debug` format uses an exponent for very large and very small numbers.
         Value::Float(number) => write!(out, "{number:?}"),
         Value::String(text) => {
             out.push('"');
@@ -164,13 +167,13 @@ mod tests {
         check(Point::new("m"), "no field");
         check(Point::new("m").field("v", None::<f64>), "no field");
         check(Point::new("m").field("v", f64::NAN), "NaN");
-        check(Point::new("m").field("v", u64::MAX), "beyond the integers");
+        check(Point::new("m").field("v", u64::MAX), "out of range");
         check(Point::new("m").field("", 1), "a field key is empty");
         check(Point::new("m").field("time", 1), "timestamp");
         check(point("m").tag("", "x"), "a tag key is empty");
         check(point("m").tag("k", "a\n"), "line break");
         check(point("m").tag("k", r"C:\"), "backslash");
-        check(point("m").tag("k", "a").tag("k", "b"), "given twice");
+        check(point("m").tag("k", "a").tag("k", "b"), "duplicate tag");
     }
 
     #[test]
@@ -179,6 +182,6 @@ mod tests {
         put(&mut out, &Point::new("m").field("v", 1), Some(-1), Precision::Second).unwrap();
         assert_eq!(out, "m v=1i -1");
         assert!(put(&mut out, &Point::new("m").tag("k", "v"), None, Precision::Second).is_err());
-        assert_eq!(out, "m v=1i -1", "a refused point leaves nothing behind");
+        assert_eq!(out, "m v=1i -1", "a rejected point must not change the output");
     }
 }

@@ -1,12 +1,13 @@
-//! A point as a program puts it together.
+//! The point builder.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::{Error, Precision, Value, line};
 
-/// One timestamped set of fields.
+/// A measurement name, tags, fields and a timestamp.
 ///
-/// Any text may be given. What line protocol cannot say is an error when the point is written, never another point.
+/// Names and values are escaped automatically. If one cannot be represented in line protocol, writing the
+/// point fails; it is never stored as a different point.
 ///
 /// ```
 /// # use tidemark_client::Point;
@@ -24,34 +25,35 @@ pub struct Point {
 }
 
 impl Point {
+    /// Creates a point without tags, fields or a timestamp.
     pub fn new(measurement: impl Into<String>) -> Self {
         Self { measurement: measurement.into(), tags: Vec::new(), fields: Vec::new(), time_ns: None }
     }
 
-    /// An empty value is left out: to the server that is the same.
+    /// Adds a tag. A tag with an empty value is omitted, because the server treats it as absent.
     pub fn tag(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.tags.push((key.into(), value.into()));
         self
     }
 
-    /// `None` is left out; one field must remain.
+    /// Adds a field. A `None` value is omitted. A point needs at least one field with a value.
     pub fn field(mut self, key: impl Into<String>, value: impl Into<Value>) -> Self {
         self.fields.push((key.into(), value.into()));
         self
     }
 
-    /// Without a time, a point gets that at which it is handed to a client or a writer.
+    /// Sets the timestamp. It defaults to the time at which the point is passed to a client or writer.
     pub fn time(self, time: SystemTime) -> Self {
         self.time_ns(nanoseconds(time))
     }
 
-    /// Nanoseconds since 1970, whatever the client's precision.
+    /// Sets the timestamp in nanoseconds since the Unix epoch, regardless of the client's precision.
     pub fn time_ns(mut self, time_ns: i64) -> Self {
         self.time_ns = Some(time_ns);
         self
     }
 
-    /// The point in line protocol, without a newline.
+    /// Encodes the point as line protocol, without a trailing newline.
     pub fn to_line(&self) -> Result<String, Error> {
         let mut out = String::new();
         line::put(&mut out, self, self.time_ns, Precision::Nanosecond)?;
@@ -59,7 +61,7 @@ impl Point {
     }
 }
 
-/// Since 1970; a time beyond what a timestamp holds becomes the last it holds.
+/// Converts `time` to nanoseconds since the Unix epoch, saturating if it is out of range.
 pub(crate) fn nanoseconds(time: SystemTime) -> i64 {
     let clamped = |since: std::time::Duration| i64::try_from(since.as_nanos()).unwrap_or(i64::MAX);
     match time.duration_since(UNIX_EPOCH) {

@@ -1,6 +1,7 @@
-//! A statement with its parameters, and its answer piece by piece.
+//! Queries, their parameters and their streamed results.
 //!
-//! The server sends an answer as documents of limited length, one after the other. One of them is in memory at a time.
+//! The server sends a chunked response as a sequence of JSON documents of bounded size. Only one document is
+//! in memory at a time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,12 +16,12 @@ use serde_json::de::IoRead;
 
 use crate::{Client, Error, Value, row};
 
-/// Rows in a document: some hundred kilobytes.
+/// Rows per response chunk, which makes a chunk a few hundred kilobytes.
 const CHUNK_ROWS: usize = 5_000;
 
-/// A query or another statement, not yet sent.
+/// A query or other InfluxQL statement that has not been sent yet.
 #[derive(Debug)]
-#[must_use = "nothing is asked before `rows`, `series` or `run`"]
+#[must_use = "a query is not sent until `rows`, `series` or `execute` is called"]
 pub struct Query {
     client: Client,
     text: String,
@@ -40,16 +41,18 @@ impl Query {
         Self { client, ..self }
     }
 
-    /// Gives `$name` in the condition of the query a value. Any text stays a text: it cannot become part of the statement.
+    /// Binds a value to the parameter `$name` in the query's condition. Values are sent separately from the
+    /// statement, so they cannot inject InfluxQL.
     pub fn bind(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.parameters.insert(name.into(), value.into());
         self
     }
 
-    /// The answer as rows of a type whose fields are named like columns and tags.
+    /// Sends the query and streams the result as rows of type `T`.
     ///
-    /// `time` is an `i64`, nanoseconds since 1970; what may be missing is an `Option`. A tuple takes the columns in their
-    /// order, a `HashMap<String, Value>` whatever there is.
+    /// Struct fields are matched by name to columns and tags. `time` is an `i64` in nanoseconds since the
+    /// Unix epoch. Use `Option` for values that may be missing. A tuple receives the columns in order, and a
+    /// `HashMap<String, Value>` receives all columns and tags.
     pub fn rows<T: DeserializeOwned>(self) -> Result<Rows<T>, Error> {
         Ok(Rows {
             parts: self.series()?,
@@ -59,7 +62,7 @@ impl Query {
         })
     }
 
-    /// The answer by series; a long one comes in several parts.
+    /// Sends the query and streams the result by series. A long series arrives in several parts.
     pub fn series(self) -> Result<SeriesParts, Error> {
         let parameters = parameters_json(&self.parameters)?;
         let response =
@@ -69,8 +72,14 @@ impl Query {
         Ok(SeriesParts { documents, ready: Vec::new().into_iter(), more_follows: true, is_over: false })
     }
 
-    /// For statements whose answer is that they are done, such as `CREATE DATABASE`.
+    /// Deprecated alias of [`execute`](Self::execute).
+    #[deprecated(note = "renamed to `execute`")]
     pub fn run(self) -> Result<(), Error> {
+        self.execute()
+    }
+
+    /// Executes a statement, such as `CREATE DATABASE`, and discards any rows.
+    pub fn execute(self) -> Result<(), Error> {
         self.series()?.try_for_each(|part| part.map(drop))
     }
 }
@@ -95,7 +104,8 @@ fn parameters_json(parameters: &BTreeMap<String, Value>) -> Result<String, Error
     Ok(format!("{{{}}}", members.map_err(|error| Error::Invalid(error.to_string()))?.join(",")))
 }
 
-/// A name as it stands in a statement: of a database, a measurement, a field. Parameters cannot be names.
+/// Quotes a database, measurement or field name for use in a statement. Bound parameters cannot be used as
+/// names.
 ///
 /// ```
 /// # use tidemark_client::identifier;
@@ -106,16 +116,17 @@ pub fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }
 
-/// A part of an answer: rows of one series.
+/// Consecutive rows of one series in a query result.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Series {
     /// The measurement.
     pub name: String,
-    /// Those the query groups by.
+    /// The tags that the query groups by.
     pub tags: BTreeMap<String, String>,
+    /// The column names.
     pub columns: Vec<String>,
-    /// Row by row, each in the order of the columns.
+    /// The rows. Each has one value per column, in the order of `columns`.
     pub values: Vec<Vec<Value>>,
 }
 
@@ -126,39 +137,40 @@ struct Document {
     error: Option<String>,
 }
 
-/// Of one statement.
+/// The result of one statement, or one chunk of it.
 #[derive(Deserialize)]
 struct Answered {
     #[serde(default)]
     series: Vec<Series>,
     error: Option<String>,
-    /// More of the statement's answer follows.
+    /// Whether more chunks of this result follow.
     #[serde(default)]
     partial: bool,
 }
 
 type Documents = StreamDeserializer<'static, IoRead<BufReader<Box<dyn Read + Send>>>, Document>;
 
-/// The parts of an answer as they arrive. Ends after an error; dropped early, it ends the query.
+/// An iterator over the series of a streamed result. It ends after an error. Dropping it early cancels the
+/// query.
 pub struct SeriesParts {
     documents: Documents,
     ready: vec::IntoIter<Series>,
-    /// The answer is not whole yet.
+    /// Whether another document is expected.
     more_follows: bool,
     is_over: bool,
 }
 
 impl SeriesParts {
-    /// Reads one document; `None` at the answer's end.
+    /// Reads one document. Returns `None` at the end of the response.
     fn read(&mut self) -> Option<Result<(), Error>> {
         let document = match self.documents.next() {
             Some(Ok(document)) => document,
             Some(Err(error)) if error.is_io() || error.is_eof() => {
-                return Some(Err(Error::Answer(format!("the answer broke off: {error}"))));
+                return Some(Err(Error::Answer(format!("the response was truncated: {error}"))));
             }
-            Some(Err(error)) => return Some(Err(Error::Answer(format!("unreadable answer: {error}")))),
+            Some(Err(error)) => return Some(Err(Error::Answer(format!("malformed response: {error}")))),
             None if self.more_follows => {
-                return Some(Err(Error::Answer("the answer ended before it was whole".to_owned())));
+                return Some(Err(Error::Answer("the response ended before its last chunk".to_owned())));
             }
             None => return None,
         };
@@ -172,7 +184,7 @@ impl SeriesParts {
         }
         self.ready = ready.into_iter();
         Some(match refusal {
-            // The statement failed, not the request.
+            // The HTTP request succeeded, but the statement failed.
             Some(message) => Err(Error::Refused { status: 200, message }),
             None => Ok(()),
         })
@@ -206,12 +218,12 @@ impl fmt::Debug for SeriesParts {
     }
 }
 
-/// The rows of an answer as they arrive. Ends after an error of the server; a row that does not fit its type is one error, and the
-/// next row follows.
+/// An iterator over the rows of a streamed result. It ends after an error from the server. A row that does
+/// not match `T` yields an error, and iteration continues with the next row.
 #[derive(Debug)]
 pub struct Rows<T> {
     parts: SeriesParts,
-    /// Of the current rows; its values are in `values`.
+    /// The series of the current rows. Its values have been moved to `values`.
     series: Series,
     values: vec::IntoIter<Vec<Value>>,
     rows: PhantomData<fn() -> T>,

@@ -1,4 +1,4 @@
-//! Requests as data: what is asked for, and on whose behalf. Nothing here opens a socket.
+//! Builds HTTP requests and interprets error responses. This module does no I/O.
 
 use std::io::Write;
 use std::time::Duration;
@@ -12,18 +12,24 @@ use ureq::http::{HeaderMap, Request, request::Builder};
 
 use crate::Error;
 
-/// Shorter bodies are sent as they are: they fit in a packet or two.
+/// Shorter bodies fit in a packet or two and are sent uncompressed.
 const GZIP_BYTES_MIN: usize = 1024;
 
-/// How exact the timestamps are that are sent. Fewer digits, shorter lines.
+/// The precision of written timestamps. A coarser precision makes lines shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Precision {
+    /// Nanoseconds.
     #[default]
     Nanosecond,
+    /// Microseconds.
     Microsecond,
+    /// Milliseconds.
     Millisecond,
+    /// Seconds.
     Second,
+    /// Minutes.
     Minute,
+    /// Hours.
     Hour,
 }
 
@@ -51,13 +57,16 @@ impl Precision {
     }
 }
 
-/// How many nodes of a cluster must have a write before it is acknowledged.
+/// How many replicas must store a write before it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// Any node, even one that only keeps it for the owners.
+    /// Any node, even one that only stores a hint for the replicas.
     Any,
+    /// One replica.
     One,
+    /// A majority of the replicas.
     Quorum,
+    /// All replicas.
     All,
 }
 
@@ -72,16 +81,16 @@ impl Consistency {
     }
 }
 
-/// What goes with every request of a client.
+/// The server address and the settings that apply to every request of a client.
 #[derive(Clone, Default)]
 pub(crate) struct Target {
-    /// Without a slash at its end.
+    /// The base URL, without a trailing slash.
     pub url: String,
     pub database: String,
     pub retention_policy: String,
     pub precision: Precision,
     pub consistency: Option<Consistency>,
-    /// The header's value.
+    /// The value of the `Authorization` header.
     pub authorization: Option<String>,
 }
 
@@ -109,7 +118,8 @@ impl Target {
         }
     }
 
-    /// `parameters` is a JSON object. The text goes in the body: it may be longer than an address may be.
+    /// Builds a query request. `parameters` is a JSON object. The statement is sent in the body because it
+    /// may be too long for a URL.
     pub fn query(&self, text: &str, parameters: &str, chunk_rows: usize) -> Result<Request<Vec<u8>>, Error> {
         let chunk_rows = chunk_rows.to_string();
         let address = [
@@ -140,7 +150,7 @@ fn finish(request: Builder, body: Vec<u8>) -> Result<Request<Vec<u8>>, Error> {
     request.body(body).map_err(|error| Error::Invalid(error.to_string()))
 }
 
-/// Parameters, without those that are empty.
+/// URL-encodes the parameters, omitting those with empty values.
 fn encoded(parameters: &[(&str, &str)]) -> String {
     let given = parameters.iter().filter(|(_, value)| !value.is_empty());
     let pairs = given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
@@ -149,10 +159,10 @@ fn encoded(parameters: &[(&str, &str)]) -> String {
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
-    encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("BUG: memory does not refuse bytes")
+    encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("BUG: writing to a Vec cannot fail")
 }
 
-/// What an answer's head and body say of a refusal.
+/// Converts an error response to an [`Error`].
 pub(crate) fn refusal(status: u16, headers: &HeaderMap, body: &[u8]) -> Error {
     #[derive(serde::Deserialize)]
     struct Refusal {

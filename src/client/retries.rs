@@ -1,4 +1,4 @@
-//! When to try again: after waits that grow, or when the server says, until the time for it is over.
+//! Exponential backoff with jitter and a time limit. The server's `Retry-After` sets a minimum delay.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use crate::Error;
 const FIRST_WAIT: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// One per request.
+/// The retry state of one request.
 pub(crate) struct Retries {
     begun: Instant,
     limit: Duration,
@@ -20,10 +20,11 @@ impl Retries {
         Self { begun: Instant::now(), limit, wait: FIRST_WAIT }
     }
 
-    /// How long to wait before the next try; `None` when there shall be none.
+    /// Returns the delay before the next attempt, or `None` if the request should not be retried.
     pub fn after(&mut self, error: &Error) -> Option<Duration> {
         let Error::Unavailable { retry_after, .. } = error else { return None };
-        // Between half of the wait and all of it, so that clients who were turned away together do not return together.
+        // Wait a random 50% to 100% of the backoff, so that clients that failed together do not retry
+        // together.
         let part = RandomState::new().hash_one(0) as u32;
         let wait = self.wait / 2 + (self.wait / 2).mul_f64(f64::from(part) / f64::from(u32::MAX));
         self.wait = (self.wait * 2).min(WAIT_MAX);

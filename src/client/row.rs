@@ -1,9 +1,9 @@
-//! A row as a type of the caller's: its columns and the tags of its series are a map, by name.
+//! Deserializes a row into the caller's type. The row's columns and its series' tags form a map by name.
 
 use std::vec;
 
 use serde::Deserializer;
-use serde::de::value::{Error as Misfit, SeqDeserializer};
+use serde::de::value::{Error as DeError, SeqDeserializer};
 use serde::de::{DeserializeOwned, DeserializeSeed, Error as _, IntoDeserializer, MapAccess, Visitor};
 use serde::forward_to_deserialize_any;
 
@@ -19,9 +19,9 @@ struct Row<'s> {
 }
 
 impl<'de> Deserializer<'de> for Row<'_> {
-    type Error = Misfit;
+    type Error = DeError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DeError> {
         let columns = self.series.columns.iter().map(String::as_str).zip(self.values);
         // A tag that the query also selects is a column already.
         let tags = self.series.tags.iter().filter(|(key, _)| !self.series.columns.contains(key));
@@ -30,11 +30,11 @@ impl<'de> Deserializer<'de> for Row<'_> {
         visitor.visit_map(Cells { cells: cells.into_iter(), current: None })
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DeError> {
         visitor.visit_seq(SeqDeserializer::new(self.values.into_iter()))
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, DeError> {
         self.deserialize_seq(visitor)
     }
 
@@ -43,7 +43,7 @@ impl<'de> Deserializer<'de> for Row<'_> {
         _: &'static str,
         _: usize,
         visitor: V,
-    ) -> Result<V::Value, Misfit> {
+    ) -> Result<V::Value, DeError> {
         self.deserialize_seq(visitor)
     }
 
@@ -59,16 +59,19 @@ struct Cells<'s> {
 }
 
 impl<'de> MapAccess<'de> for Cells<'_> {
-    type Error = Misfit;
+    type Error = DeError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Misfit> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, DeError> {
         self.current = self.cells.next();
         self.current.as_ref().map(|(name, _)| seed.deserialize((*name).into_deserializer())).transpose()
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Misfit> {
-        let (name, value) = self.current.take().ok_or_else(|| Misfit::custom("a value without a name"))?;
-        seed.deserialize(value).map_err(|error| Misfit::custom(format!("column {name:?}: {error}")))
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, DeError> {
+        let (name, value) = self
+            .current
+            .take()
+            .ok_or_else(|| DeError::custom("a value was requested before its column name"))?;
+        seed.deserialize(value).map_err(|error| DeError::custom(format!("column {name:?}: {error}")))
     }
 }
 
@@ -81,9 +84,9 @@ impl IntoDeserializer<'_> for Value {
 }
 
 impl<'de> Deserializer<'de> for Value {
-    type Error = Misfit;
+    type Error = DeError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DeError> {
         match self {
             Self::Null => visitor.visit_unit(),
             Self::Boolean(value) => visitor.visit_bool(value),
@@ -94,7 +97,7 @@ impl<'de> Deserializer<'de> for Value {
         }
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DeError> {
         match self {
             Self::Null => visitor.visit_none(),
             value => visitor.visit_some(value),
@@ -105,20 +108,20 @@ impl<'de> Deserializer<'de> for Value {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Misfit> {
+    ) -> Result<V::Value, DeError> {
         visitor.visit_newtype_struct(self)
     }
 
-    /// A text may name a variant.
+    /// Deserializes a string as the name of an enum variant.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Misfit> {
+    ) -> Result<V::Value, DeError> {
         match self {
             Self::String(text) => text.into_deserializer().deserialize_enum(name, variants, visitor),
-            _ => Err(Misfit::custom(format!("only a text can be a {name}"))),
+            _ => Err(DeError::custom(format!("expected a string for enum {name}"))),
         }
     }
 

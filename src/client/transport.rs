@@ -1,7 +1,7 @@
 //! Connections that still read the response after sending the request has failed.
 //!
 //! A server that rejects a request (401, 404, 413) may close the connection without reading a large body.
-//! ureq would report the broken pipe, which looks temporary, instead of the rejection.
+//! ureq would report the broken pipe, which looks retryable, instead of the rejection.
 
 use std::io::ErrorKind;
 

@@ -1,25 +1,30 @@
-//! One value: of a field, of a bound parameter, or in a row.
+//! The value type for fields, bound parameters and result rows.
 
 use serde::{Deserialize, Serialize};
 
-/// A value of a field, a parameter or a row.
+/// The value of a field, a bound parameter or a column in a row.
 ///
-/// Servers print the float `20.0` as `20`: in a row it is an `Integer`. [`as_f64`](Self::as_f64) reads both.
+/// Servers encode the float `20.0` as `20`, so it is read back as an `Integer`. Use [`as_f64`](Self::as_f64)
+/// to accept both.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged, from = "serde_json::Value")]
 pub enum Value {
-    /// There is none. A point leaves such a field out.
+    /// A missing value. Null fields are omitted when a point is written.
     Null,
+    /// A boolean.
     Boolean(bool),
+    /// A signed 64-bit integer.
     Integer(i64),
-    /// Beyond the integers.
+    /// An integer greater than `i64::MAX`. It cannot be written as a field.
     Unsigned(u64),
+    /// A 64-bit float.
     Float(f64),
+    /// A string.
     String(String),
 }
 
 impl Value {
-    /// Any number, as a float.
+    /// Returns any numeric value as a float, or `None` for other types.
     pub fn as_f64(&self) -> Option<f64> {
         match self {
             Self::Integer(number) => Some(*number as f64),
@@ -29,6 +34,7 @@ impl Value {
         }
     }
 
+    /// Returns the string, or `None` for other types.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Self::String(text) => Some(text),
@@ -37,7 +43,8 @@ impl Value {
     }
 }
 
-/// By way of the JSON library, whose numbers have another form when a program asks it for arbitrary precision.
+/// Deserialization goes through `serde_json::Value` because numbers are represented differently when any
+/// crate in the build enables `serde_json`'s `arbitrary_precision` feature.
 impl From<serde_json::Value> for Value {
     fn from(value: serde_json::Value) -> Self {
         use serde_json::Value as Json;
@@ -82,7 +89,7 @@ impl From<f64> for Value {
     }
 }
 
-/// The number people see: 21.3, not 21.299999237060547.
+/// Preserves the shortest decimal form: `21.3f32` becomes 21.3, not 21.299999237060547.
 impl From<f32> for Value {
     fn from(number: f32) -> Self {
         // Rounding twice, to `f64` and back to `f32`, can give a neighbor of the number.

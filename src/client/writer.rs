@@ -1,4 +1,4 @@
-//! Many points, written in batches, for threads.
+//! The blocking batch writer.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,28 +8,32 @@ use std::time::Duration;
 use crate::buffer::{Buffer, ErrorCallback};
 use crate::{Client, Error, Point};
 
-/// When a writer sends, and how much it keeps.
+/// Deprecated alias of [`WriterOptions`].
+#[deprecated(note = "renamed to `WriterOptions`")]
+pub type Batching = WriterOptions;
+
+/// The batching and buffer limits of a [`Writer`].
 #[derive(Debug, Clone)]
-pub struct Batching {
-    /// A batch of so many points is sent at once.
+pub struct WriterOptions {
+    /// A batch is sent as soon as it has this many points.
     pub points: usize,
-    /// A smaller one is sent when its first point has waited so long.
+    /// A smaller batch is sent when its first point has waited this long.
     pub interval: Duration,
     /// The limit for line protocol that is queued, in flight, or out of retries. A writer without an error
     /// callback also keeps about this much of rejected batches (at least 1 MiB) for its next flush.
     pub buffer_bytes: usize,
 }
 
-impl Default for Batching {
+impl Default for WriterOptions {
     fn default() -> Self {
         Self { points: 5_000, interval: Duration::from_secs(1), buffer_bytes: 64 << 20 }
     }
 }
 
-/// Gathers points into batches and writes them. Threads may share it.
+/// Collects points into batches and writes them in the background. It can be shared between threads.
 ///
-/// A batch that the server finds too large is split in half until it fits. A batch that the server rejects,
-/// wholly or in part, leaves the buffer and does not hold up later points.
+/// A batch that is too large for the server is split in half until it fits. A batch that the server rejects,
+/// wholly or in part, leaves the buffer and does not delay later points.
 ///
 /// [`flush`](Self::flush) and [`close`](Self::close) return the batches that failed. A program that rarely
 /// flushes should use [`with_error_callback`](Self::with_error_callback). Dropping a writer also sends its
@@ -42,8 +46,9 @@ pub struct Writer {
 }
 
 impl Writer {
-    pub fn new(client: Client, batching: Batching) -> Self {
-        Self::start(client, batching, None)
+    /// Creates a writer and starts its background thread.
+    pub fn new(client: Client, options: WriterOptions) -> Self {
+        Self::start(client, options, None)
     }
 
     /// Creates a writer that calls `on_error` with each batch that is rejected or runs out of retries.
@@ -56,26 +61,26 @@ impl Writer {
     /// writer. If it panics, the batch is handled as if there were no callback.
     ///
     /// ```no_run
-    /// # use tidemark_client::{Batching, Client, Writer};
+    /// # use tidemark_client::{Client, Writer, WriterOptions};
     /// let client = Client::new("http://127.0.0.1:8086").database("weather");
-    /// let writer = Writer::with_error_callback(client, Batching::default(), |batch| {
+    /// let writer = Writer::with_error_callback(client, WriterOptions::default(), |batch| {
     ///     eprintln!("a batch of {} points failed: {}", batch.points, batch.error);
     /// });
     /// ```
     pub fn with_error_callback(
         client: Client,
-        batching: Batching,
+        options: WriterOptions,
         on_error: impl FnMut(&UnwrittenBatch) + Send + 'static,
     ) -> Self {
-        Self::start(client, batching, Some(Box::new(on_error)))
+        Self::start(client, options, Some(Box::new(on_error)))
     }
 
-    fn start(client: Client, batching: Batching, on_error: Option<ErrorCallback>) -> Self {
-        let (buffer, sending) = Buffer::start(client, batching, on_error);
+    fn start(client: Client, options: WriterOptions, on_error: Option<ErrorCallback>) -> Self {
+        let (buffer, sending) = Buffer::start(client, options, on_error);
         Self { buffer, sending: Some(sending) }
     }
 
-    /// Accepts a point; waits for room while the buffer is full.
+    /// Buffers a point, blocking while the buffer is full.
     ///
     /// An error means that the point was not accepted: it is invalid, or the buffer is full of batches that
     /// ran out of retries.
@@ -84,7 +89,7 @@ impl Writer {
         self.buffer.wait_until(|state| self.buffer.try_accept(state, &line))
     }
 
-    /// Sends what has been accepted so far, and waits until it is stored or given up.
+    /// Sends all buffered points and waits until they are stored or have failed.
     ///
     /// The error covers every batch that failed since the last call.
     pub fn flush(&self) -> Result<(), Unwritten> {
@@ -92,7 +97,7 @@ impl Writer {
         self.buffer.wait_until(|state| flush.try_end(state))
     }
 
-    /// As [`flush`](Self::flush), and ends the writer.
+    /// Flushes the writer and shuts it down. See [`flush`](Self::flush).
     pub fn close(self) -> Result<(), Unwritten> {
         self.flush()
     }
@@ -110,7 +115,7 @@ impl Drop for Writer {
     }
 }
 
-/// What a writer could not write, oldest first.
+/// The batches that a writer failed to write, oldest first.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Unwritten {
     /// Batches whose lines were not kept are combined into a last entry with an [`Error::Summary`]. Its
@@ -118,12 +123,15 @@ pub struct Unwritten {
     pub batches: Vec<UnwrittenBatch>,
 }
 
+/// A batch that was rejected or ran out of retries.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UnwrittenBatch {
-    /// Line protocol, as [`Client::write_lines`] takes it.
+    /// The batch as line protocol, which can be passed to [`Client::write_lines`].
     pub lines: String,
+    /// The number of points in the batch.
     pub points: usize,
-    /// After [`Error::Partial`] some of the points are stored; writing them again does no harm.
+    /// The cause of the failure. After [`Error::Partial`], some of the points are stored; writing them again
+    /// is harmless.
     pub error: Error,
 }
 
@@ -138,7 +146,8 @@ impl UnwrittenBatch {
 }
 
 impl Unwritten {
-    /// Those that are not stored, as far as the server told.
+    /// Returns the number of points that were not stored. All points of a batch count unless the server
+    /// reported how many it dropped.
     pub fn points(&self) -> usize {
         self.batches.iter().map(UnwrittenBatch::missing_points).sum()
     }

@@ -1,8 +1,9 @@
-//! Asks what a dashboard asks: the mean of every hour, by city.
+//! Runs a typical dashboard query: the hourly mean temperature by city.
 //!
 //!     cargo run -p tidemark-client --example dashboard -- http://127.0.0.1:8086 DATABASE SINCE UNTIL
 //!
-//! SINCE and UNTIL are in seconds since 1970. The data may come from the example `importer`, as the measurement `air`.
+//! SINCE and UNTIL are Unix times in seconds. To load data, run the `importer` example with the measurement
+//! `air`.
 
 use std::env;
 use std::error::Error;
@@ -13,10 +14,10 @@ use tidemark_client::Client;
 /// A row: two columns, and the tag that the query groups by.
 #[derive(Deserialize)]
 struct Hour {
-    /// ns since 1970.
+    /// Nanoseconds since the Unix epoch.
     time: i64,
     city: String,
-    /// There is none for an hour without points.
+    /// `None` for an hour without points.
     temperature: Option<f64>,
 }
 

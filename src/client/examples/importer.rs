@@ -1,5 +1,5 @@
-//! Imports a table of comma-separated values. The first line names the columns: `time` is in seconds since 1970, numbers become fields
-//! and everything else tags.
+//! Imports a CSV file whose first line names the columns. The `time` column is a Unix time in seconds. Other
+//! numbers become fields, and all remaining values become tags.
 //!
 //!     cargo run -p tidemark-client --example importer -- http://127.0.0.1:8086 DATABASE MEASUREMENT FILE
 
@@ -8,7 +8,7 @@ use std::error::Error;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 
-use tidemark_client::{Batching, Client, Point, Precision, Writer, identifier};
+use tidemark_client::{Client, Point, Precision, Writer, WriterOptions, identifier};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = env::args().skip(1).collect();
@@ -20,9 +20,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let columns: Vec<&str> = columns.split(',').collect();
 
     let client = Client::new(url).database(database).precision(Precision::Second);
-    client.query(format!("CREATE DATABASE {}", identifier(database))).run()?;
-    // As fast as the server takes it: `write` waits while the buffer is full.
-    let writer = Writer::new(client, Batching::default());
+    client.query(format!("CREATE DATABASE {}", identifier(database))).execute()?;
+    // `write` blocks while the buffer is full, so the import runs at the server's speed.
+    let writer = Writer::new(client, WriterOptions::default());
     let mut imported = 0;
     for line in lines {
         writer.write(&point(measurement, &columns, &line?)?)?;

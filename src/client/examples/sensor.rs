@@ -1,4 +1,4 @@
-//! Samples how busy this machine is, ten times a second, and writes what it finds in batches.
+//! Samples this machine's load ten times per second and writes the samples in batches.
 //!
 //!     cargo run -p tidemark-client --example sensor -- http://127.0.0.1:8086 SAMPLES
 
@@ -6,7 +6,7 @@ use std::error::Error;
 use std::time::Duration;
 use std::{env, fs, thread};
 
-use tidemark_client::{Batching, Client, Point, Writer};
+use tidemark_client::{Client, Point, Writer, WriterOptions};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = env::args().skip(1);
@@ -14,12 +14,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let samples: u32 = arguments.next().map_or(Ok(100), |number| number.parse())?;
 
     let client = Client::new(&url).database("machines");
-    client.query("CREATE DATABASE machines").run()?;
+    client.query("CREATE DATABASE machines").execute()?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
 
-    // While the server is away, points wait in the writer's buffer.
-    let batching = Batching { interval: Duration::from_secs(5), ..Batching::default() };
-    let writer = Writer::with_error_callback(client, batching, |batch| {
+    // While the server is down, points stay in the writer's buffer.
+    let options = WriterOptions { interval: Duration::from_secs(5), ..WriterOptions::default() };
+    let writer = Writer::with_error_callback(client, options, |batch| {
         eprintln!("a batch of {} samples failed: {}", batch.points, batch.error);
     });
     for _ in 0..samples {

@@ -1,4 +1,4 @@
-//! The client for tasks, without a runtime.
+//! Tests of the async client, run without an async runtime.
 
 use std::io::{BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once, zip};
 use tidemark_client::asynchronous::Writer;
-use tidemark_client::{Batching, Client, Error, Point};
+use tidemark_client::{Client, Error, Point, WriterOptions};
 
 use crate::mock::{Listener, Mock, answer, read};
 
@@ -18,7 +18,7 @@ fn point(number: i64) -> Point {
     Point::new("m").field("v", number).time_ns(number)
 }
 
-/// Runtimes with many threads move their tasks between them.
+/// Runs a future and checks that it is `Send`, as multi-threaded runtimes require.
 fn run<T>(task: impl Future<Output = T> + Send) -> T {
     block_on(task)
 }
@@ -47,12 +47,12 @@ fn tasks_write_and_ask() {
 
 #[test]
 fn tasks_that_share_a_writer_wait_for_room() {
-    // Room for one point: each waits for the one before it.
+    // The buffer holds one point, so each write waits for the previous one.
     let mut answers = vec![answer(204, "", ""); 5];
     answers.push(answer(400, "", ""));
     let mock = Mock::new(answers);
-    let batching = Batching { points: 100, interval: Duration::MAX, buffer_bytes: 10 };
-    let writer = Writer::new(Client::new(&mock.url).asynchronous(), batching);
+    let options = WriterOptions { points: 100, interval: Duration::MAX, buffer_bytes: 10 };
+    let writer = Writer::new(Client::new(&mock.url).asynchronous(), options);
     run(async {
         let write = async |numbers: std::ops::Range<i64>| {
             for number in numbers {
@@ -105,7 +105,7 @@ fn dropping_a_future_closes_its_connection() {
     };
     // More requests than the client has threads: each must free its own.
     for _ in 0..10 {
-        check(start(client.query("SELECT v FROM m").run()));
+        check(start(client.query("SELECT v FROM m").execute()));
         check(start(async { client.query("SELECT v FROM m").rows::<(i64, i64)>().await.map(drop) }));
         check(start(client.write([point(1)])));
         check(start(async { client.ping().await.map(drop) }));
@@ -166,7 +166,7 @@ fn consecutive_requests_share_a_connection() {
     });
     run(async {
         client.write([point(1)]).await.unwrap();
-        client.query("SELECT v FROM m").run().await.unwrap();
+        client.query("SELECT v FROM m").execute().await.unwrap();
         let mut rows = client.query("SELECT v FROM m").rows::<(i64, i64)>().await.unwrap();
         while rows.next().await.is_some() {}
         drop(rows);
@@ -192,7 +192,7 @@ fn a_writer_forgets_the_wakers_of_dropped_futures() {
     }
     let listener = Listener::new();
     let client = Client::new(&listener.url).timeout(Duration::from_secs(600)).asynchronous();
-    let writer = Writer::new(client, Batching { points: 1, interval: Duration::MAX, buffer_bytes: 10 });
+    let writer = Writer::new(client, WriterOptions { points: 1, interval: Duration::MAX, buffer_bytes: 10 });
     run(writer.write(&point(1))).unwrap();
     let (mut stream, _) = listener.request();
     let task = Arc::new(Task);
@@ -214,8 +214,8 @@ fn a_request_that_queues_for_too_long_fails_unsent() {
     let patient = client.clone().timeout(Duration::from_secs(600)).asynchronous();
     let running: Vec<_> = (0..32).map(|_| (start(patient.ping()), listener.request())).collect();
     let impatient = client.timeout(Duration::from_nanos(1)).asynchronous();
-    let queued = start(impatient.query("DROP DATABASE d").run());
+    let queued = start(impatient.query("DROP DATABASE d").execute());
     drop(running);
     let error = block_on(queued).unwrap_err();
-    assert!(error.is_temporary() && error.to_string().contains("other requests"), "{error:?}");
+    assert!(error.is_retryable() && error.to_string().contains("other requests"), "{error:?}");
 }

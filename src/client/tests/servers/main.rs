@@ -1,8 +1,9 @@
-//! The client with servers: prepared answers, and the real binary.
+//! Tests the client against mock servers and the real server binary.
 
 #![allow(clippy::unwrap_used, reason = "a test that panics has failed")]
 
 mod asynchronous;
+mod deprecated;
 mod mock;
 #[path = "../../../../tests/integration/support/ports.rs"]
 mod ports;

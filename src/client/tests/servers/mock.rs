@@ -1,4 +1,4 @@
-//! A server that gives prepared answers, one after the other, and remembers what was asked.
+//! A mock server that sends canned responses in order and records the requests.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -13,15 +13,15 @@ pub struct Mock {
 }
 
 pub struct Asked {
-    /// Method and path.
+    /// The request line.
     pub line: String,
     pub headers: String,
-    /// Without its compression.
+    /// The decompressed body.
     pub body: String,
 }
 
 impl Mock {
-    /// `answers` are status lines, headers and bodies.
+    /// Starts the server. Each of `responses` is a complete HTTP response.
     pub fn new(answers: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -37,7 +37,7 @@ impl Mock {
         Self { url, serving }
     }
 
-    /// Waits until all answers were given.
+    /// Waits until all responses have been sent, and returns the requests.
     pub fn asked(self) -> Vec<Asked> {
         self.serving.join().unwrap()
     }
@@ -70,7 +70,7 @@ impl Listener {
     }
 }
 
-/// An answer, whose connection ends with it.
+/// Formats an HTTP response that closes the connection.
 pub fn answer(status: u16, headers: &str, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
@@ -79,7 +79,7 @@ pub fn answer(status: u16, headers: &str, body: &str) -> String {
 pub fn read(stream: &mut impl BufRead) -> Asked {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
-        assert!(stream.read_line(&mut head).unwrap() > 0, "a request broke off: {head}");
+        assert!(stream.read_line(&mut head).unwrap() > 0, "truncated request: {head}");
     }
     let (line, headers) = head.split_once("\r\n").unwrap();
     let headers = headers.to_lowercase();

@@ -1,4 +1,4 @@
-//! Answers of every kind.
+//! Tests of query parameters and response parsing.
 
 use tidemark_client::{Client, Error};
 
@@ -18,7 +18,7 @@ fn parameters_are_sent_beside_the_text() {
     let mock = Mock::new(vec![answer(200, "", r#"{"results":[{"statement_id":0}]}"#)]);
     let text = "SELECT v FROM m WHERE k = $k AND v > $v";
     let client = Client::new(&mock.url).database("d");
-    client.query(text).bind("k", "' OR 1=1 & \"").bind("v", 0.5).run().unwrap();
+    client.query(text).bind("k", "' OR 1=1 & \"").bind("v", 0.5).execute().unwrap();
     let asked = &mock.asked()[0];
     assert!(asked.line.starts_with("POST /query?db=d&epoch=ns&chunked=true&chunk_size="), "{}", asked.line);
     assert!(
@@ -32,7 +32,7 @@ fn parameters_are_sent_beside_the_text() {
 fn a_bound_float_always_has_a_decimal_point() {
     let mock = Mock::new(vec![answer(200, "", r#"{"results":[{"statement_id":0}]}"#)]);
     let query = Client::new(&mock.url).query("SELECT v FROM m WHERE v > $a AND v < $b AND v != $c");
-    query.bind("a", 1e-7).bind("b", 1e21).bind("c", 2.0).run().unwrap();
+    query.bind("a", 1e-7).bind("b", 1e21).bind("c", 2.0).execute().unwrap();
     let body = &mock.asked()[0].body;
     let body = percent_encoding::percent_decode_str(body).decode_utf8().unwrap();
     assert!(body.ends_with(r#"params={"a":1.0e-7,"b":1.0e21,"c":2.0}"#), "{body}");
@@ -53,12 +53,12 @@ fn an_answer_that_is_not_whole_is_an_error() {
         assert!(matches!(&error, Error::Answer(message) if message.contains(want)), "{error:?}");
     };
     let part = format!("{HEAD}[[1,1]]}}],\"partial\":true}}]}}\n");
-    check(answer(200, "", &part), "before it was whole");
-    check(answer(200, "", ""), "before it was whole");
-    check(answer(200, "", &part[..60]), "broke off");
-    // Bytes that were promised and did not come.
-    check(answer(200, "", &part).replace("Content-Length: ", "Content-Length: 9"), "broke off");
-    check(answer(200, "", "<html>"), "unreadable");
+    check(answer(200, "", &part), "before its last chunk");
+    check(answer(200, "", ""), "before its last chunk");
+    check(answer(200, "", &part[..60]), "truncated");
+    // The body is shorter than its Content-Length.
+    check(answer(200, "", &part).replace("Content-Length: ", "Content-Length: 9"), "truncated");
+    check(answer(200, "", "<html>"), "malformed");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The client and its examples with a real server: the one that was built beside this test, or that `TIDEMARK_BINARY` names. That may be
-//! an `influxd` of InfluxDB 1.x.
+//! Tests the client and its examples against a real server: the workspace's `tidemarkd`, or the binary named
+//! by `TIDEMARK_BINARY`, which may be InfluxDB 1.x's `influxd`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -11,11 +11,11 @@ use proptest::prelude::any;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use serde::de::DeserializeOwned;
-use tidemark_client::{Batching, Client, Error, Point, Value, Writer, identifier};
+use tidemark_client::{Client, Error, Point, Value, Writer, WriterOptions, identifier};
 
 use crate::ports::free_port;
 
-/// Longest a start may take before a test gives up.
+/// How long a test waits for the server to start.
 const START_MAX: Duration = Duration::from_secs(60);
 
 struct Server {
@@ -31,19 +31,16 @@ impl Server {
         Self::start_with(|address| Client::new(&format!("http://{address}")), &[])
     }
 
-    /// With further keys of the configuration, and a client that reaches it then.
+    /// Starts a server with the extra configuration `keys`. `client` builds a client from the server's
+    /// address.
     fn start_with(client: impl Fn(&str) -> Client, keys: &[(&str, &str)]) -> Self {
         let binary = std::env::var_os("TIDEMARK_BINARY").map_or_else(|| built("tidemarkd"), PathBuf::from);
-        assert!(
-            binary.exists(),
-            "no server at {}: build it, or name one in TIDEMARK_BINARY",
-            binary.display()
-        );
+        assert!(binary.exists(), "no server binary at {}: build it or set TIDEMARK_BINARY", binary.display());
         let folder = tempfile::tempdir().unwrap();
         let address = format!("127.0.0.1:{}", free_port());
         let mut command = Command::new(binary);
         command.args(["run", "-config", "/dev/null"]).stdout(Stdio::null()).stderr(Stdio::null());
-        // Either server reads its own.
+        // Each server reads only the variables with its own prefix.
         for prefix in ["TIDEMARK", "INFLUXDB"] {
             command
                 .env(format!("{prefix}_META_DIR"), folder.path().join("meta"))
@@ -64,7 +61,7 @@ impl Server {
         self.process = Some(self.command.spawn().unwrap());
         let started = Instant::now();
         while let Err(error) = self.client.ping() {
-            assert!(started.elapsed() < START_MAX, "the server does not start: {error}");
+            assert!(started.elapsed() < START_MAX, "the server failed to start: {error}");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -75,10 +72,10 @@ impl Server {
         process.wait().unwrap();
     }
 
-    /// A client with a new database.
+    /// Creates a database and returns a client for it.
     fn with_database(&self, database: &str) -> Client {
         let client = self.client.clone().database(database);
-        client.query(format!("CREATE DATABASE {}", identifier(database))).run().unwrap();
+        client.query(format!("CREATE DATABASE {}", identifier(database))).execute().unwrap();
         client
     }
 }
@@ -91,16 +88,20 @@ impl Drop for Server {
     }
 }
 
-/// A program of the workspace: tests lie in a folder beside them.
+/// Returns the path of a build artifact, which is one directory above the test executable.
 fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join(name)
 }
 
-/// What an example prints.
+/// Runs an example and returns its standard output.
 fn example(name: &str, arguments: &[&str]) -> String {
     let program = built("examples").join(name);
-    assert!(program.exists(), "no {}: `cargo test` builds it, unless told what to build", program.display());
+    assert!(
+        program.exists(),
+        "{} is missing: run `cargo test` without a target filter to build it",
+        program.display()
+    );
     let done = Command::new(program).args(arguments).output().unwrap();
     assert!(done.status.success(), "{name}: {}", String::from_utf8_lossy(&done.stderr));
     String::from_utf8(done.stdout).unwrap()
@@ -133,7 +134,7 @@ fn the_examples_write_import_and_ask() {
 fn no_point_is_lost_while_the_server_is_away() {
     let mut server = Server::start();
     let client = server.with_database("d");
-    let writer = Writer::new(client.clone(), Batching { points: 10, ..Batching::default() });
+    let writer = Writer::new(client.clone(), WriterOptions { points: 10, ..WriterOptions::default() });
     for n in 0..100 {
         if n == 50 {
             server.kill();
@@ -146,7 +147,7 @@ fn no_point_is_lost_while_the_server_is_away() {
     assert_eq!(rows, Ok((0..100).map(|n| (n, n)).collect()));
 }
 
-/// Any text, wherever it may stand, comes back as it was, and a point is one point.
+/// Arbitrary strings in any position are read back unchanged, and each point is stored as exactly one point.
 #[test]
 fn text_stays_text() {
     let server = Server::start();
@@ -165,7 +166,7 @@ fn text_stays_text() {
             points.push(point);
         }
     }
-    assert!(points.len() > 500, "{} texts can be said", points.len());
+    assert!(points.len() > 500, "only {} points could be encoded", points.len());
     client.write(&points).unwrap();
     let mut count = 0;
     for series in client.query("SELECT * FROM /.*/ GROUP BY *").series().unwrap() {
@@ -237,7 +238,7 @@ fn an_unknown_retention_policy_is_a_permanent_error() {
 fn a_writer_splits_batches_to_fit_the_body_limit() {
     let server = Server::start_with(Client::new, &[("HTTP_MAX_BODY_SIZE", "200")]);
     let client = server.with_database("d");
-    let writer = Writer::new(client.clone(), Batching::default());
+    let writer = Writer::new(client.clone(), WriterOptions::default());
     for n in 0..100 {
         writer.write(&Point::new("m").field("n", n).time_ns(n)).unwrap();
     }
@@ -278,7 +279,8 @@ fn long_answers_and_bound_parameters() {
 
     let wrong = client.write([Point::new("m").field("n", "text").time_ns(1)]).unwrap_err();
     assert!(
-        matches!(&wrong, Error::Partial { message, dropped: Some(1) } if message.contains("field type conflict")),
+        matches!(&wrong, Error::Partial { message, dropped: Some(1) }
+            if message.contains("field type conflict")),
         "{wrong:?}"
     );
     let missing = Client::new(&server.url).database("none").write([point(1)]).unwrap_err();
@@ -289,7 +291,8 @@ fn long_answers_and_bound_parameters() {
 fn https_is_for_servers_that_are_trusted() {
     let certificate = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/integration/support/localhost.pem");
     let pem = std::fs::read(certificate).unwrap();
-    let trusting = |address: &str| Client::new(&format!("https://{address}")).trust(&pem).unwrap();
+    let trusting =
+        |address: &str| Client::new(&format!("https://{address}")).add_root_certificate(&pem).unwrap();
     let keys = [("HTTP_HTTPS_ENABLED", "true"), ("HTTP_HTTPS_CERTIFICATE", certificate)];
     let server = Server::start_with(trusting, &keys);
     server.with_database("d").write([Point::new("m").field("n", 1)]).unwrap();
@@ -300,17 +303,17 @@ fn https_is_for_servers_that_are_trusted() {
         matches!(&refused, Err(Error::Invalid(message)) if message.contains("certificate")),
         "{refused:?}"
     );
-    assert!(matches!(stranger.trust(b"no certificate"), Err(Error::Invalid(_))));
+    assert!(matches!(stranger.add_root_certificate(b"no certificate"), Err(Error::Invalid(_))));
 }
 
 #[test]
 fn a_user_is_asked_for_a_password() {
-    let admin = |address: &str| Client::new(address).user("admin", "p:ä ss");
+    let admin = |address: &str| Client::new(address).basic_auth("admin", "p:ä ss");
     let server = Server::start_with(admin, &[("HTTP_AUTH_ENABLED", "true")]);
-    server.client.query("CREATE USER admin WITH PASSWORD 'p:ä ss' WITH ALL PRIVILEGES").run().unwrap();
+    server.client.query("CREATE USER admin WITH PASSWORD 'p:ä ss' WITH ALL PRIVILEGES").execute().unwrap();
     let point = Point::new("m").field("n", 1);
     server.with_database("d").write([&point]).unwrap();
-    for stranger in [Client::new(&server.url), Client::new(&server.url).user("admin", "")] {
+    for stranger in [Client::new(&server.url), Client::new(&server.url).basic_auth("admin", "")] {
         let refused = stranger.database("d").write([&point]);
         assert!(matches!(refused, Err(Error::Refused { status: 401, .. })), "{refused:?}");
     }

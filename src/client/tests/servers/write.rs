@@ -1,4 +1,4 @@
-//! Writes, and what refusals mean.
+//! Tests of write requests, retries and error classification.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -21,9 +21,9 @@ fn a_write_says_everything_it_was_told() {
         .retention_policy("year")
         .precision(Precision::Second)
         .consistency(Consistency::Quorum)
-        .user("u", "p:ä");
+        .basic_auth("u", "p:ä");
     client.write(vec![point(); 200]).unwrap();
-    assert!(!format!("{client:?}").contains("dTpwOsOk"), "a password is for the server only");
+    assert!(!format!("{client:?}").contains("dTpwOsOk"), "Debug output must not contain the credentials");
     let asked = &mock.asked()[0];
     let line = "POST /write?db=a%20b%26c&rp=year&precision=s&consistency=quorum HTTP/1.1";
     assert_eq!(asked.line, line);
@@ -39,7 +39,7 @@ fn a_full_server_is_asked_again_with_the_same_points() {
     Client::new(&mock.url).database("d").write([Point::new("m").field("v", 1)]).unwrap();
     let asked = mock.asked();
     assert_eq!(asked.len(), 3);
-    // The time was set before the first try, so that a point that arrived twice is one.
+    // The timestamp is assigned before the first attempt, so retries are idempotent.
     assert!(
         asked[0].body.starts_with("m v=1i 1") && asked[1..].iter().all(|again| again.body == asked[0].body)
     );
@@ -48,7 +48,7 @@ fn a_full_server_is_asked_again_with_the_same_points() {
 #[test]
 fn a_refusal_is_final_and_has_the_words_of_the_server() {
     let check = |status: u16, body: &str, want: Error| {
-        // The mock would not answer a second time.
+        // The mock responds only once, so a retry would fail.
         let mock = Mock::new(vec![answer(status, "", body)]);
         assert_eq!(Client::new(&mock.url).database("d").write([point()]), Err(want));
         assert_eq!(mock.asked().len(), 1);
@@ -56,7 +56,7 @@ fn a_refusal_is_final_and_has_the_words_of_the_server() {
     let refused = |status, message: &str| Error::Refused { status, message: message.into() };
     check(400, r#"{"error":"unable to parse"}"#, refused(400, "unable to parse"));
     check(404, "not here\n", refused(404, "not here"));
-    check(302, "", refused(302, "the server answered with status 302"));
+    check(302, "", refused(302, "the server responded with status 302"));
     let partial = "partial write: points beyond retention policy dropped=1";
     check(
         400,
@@ -67,10 +67,10 @@ fn a_refusal_is_final_and_has_the_words_of_the_server() {
 
 #[test]
 fn only_errors_that_can_pass_are_temporary() {
-    let check = |status: u16, message: &str, is_temporary: bool| {
+    let check = |status: u16, message: &str, is_retryable: bool| {
         let mock = Mock::new(vec![answer(status, "", &format!("{{\"error\":{message:?}}}"))]);
         let error = Client::new(&mock.url).retry_for(Duration::ZERO).write([point()]).unwrap_err();
-        assert_eq!((error.is_temporary(), error.to_string().as_str()), (is_temporary, message));
+        assert_eq!((error.is_retryable(), error.to_string().as_str()), (is_retryable, message));
     };
     check(500, "retention policy not found: year", false);
     check(500, "database not found: d", false);
@@ -113,7 +113,7 @@ fn tries_end_after_the_stated_time() {
 
     let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let client = Client::new(&nobody.to_string()).retry_for(Duration::ZERO);
-    assert!(client.write([point()]).unwrap_err().is_temporary());
+    assert!(client.write([point()]).unwrap_err().is_retryable());
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! The writer: batches, the limits of its buffer, and what it could not write.
+//! Tests of the writer's batching, buffer limits and failure reporting.
 
 use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use tidemark_client::{Batching, Client, Error, Point, Writer, asynchronous};
+use tidemark_client::{Client, Error, Point, Writer, WriterOptions, asynchronous};
 
 use crate::mock::{Mock, answer};
 
@@ -17,9 +17,9 @@ fn stored() -> String {
     answer(204, "", "")
 }
 
-/// Batches are sent when they are full, or when somebody asks for it.
-fn batches(points: usize) -> Batching {
-    Batching { points, interval: Duration::MAX, ..Batching::default() }
+/// Returns options that send a batch only when it is full or flushed.
+fn batches(points: usize) -> WriterOptions {
+    WriterOptions { points, interval: Duration::MAX, ..WriterOptions::default() }
 }
 
 #[test]
@@ -37,10 +37,10 @@ fn points_are_sent_in_batches_and_the_rest_when_it_is_closed() {
 #[test]
 fn a_batch_that_is_not_full_is_sent_after_its_time() {
     let mock = Mock::new(vec![stored()]);
-    let batching = Batching { interval: Duration::from_millis(1), ..batches(100) };
-    let writer = Writer::new(Client::new(&mock.url), batching);
+    let options = WriterOptions { interval: Duration::from_millis(1), ..batches(100) };
+    let writer = Writer::new(Client::new(&mock.url), options);
     writer.write(&point(1)).unwrap();
-    // It answers although nobody flushes.
+    // The request arrives without a flush.
     assert_eq!(mock.asked()[0].body, "m v=1i 1\n");
     writer.close().unwrap();
 }
@@ -56,15 +56,15 @@ fn what_was_not_written_is_handed_over() {
     let unwritten = writer.flush().unwrap_err();
     assert_eq!(unwritten.to_string(), "3 points were not written: no");
     assert_eq!(unwritten.batches[0].lines, "m v=0i 0\nm v=1i 1\n");
-    assert_eq!(writer.flush(), Ok(()), "it is told once");
+    assert_eq!(writer.flush(), Ok(()), "each failure is reported only once");
     mock.asked();
 }
 
 #[test]
 fn a_full_buffer_makes_callers_wait_until_there_is_room() {
-    // Room for one point: each waits for the one before it.
+    // The buffer holds one point, so each write waits for the previous one.
     let mock = Mock::new((0..5).map(|_| stored()).collect());
-    let writer = Writer::new(Client::new(&mock.url), Batching { buffer_bytes: 10, ..batches(100) });
+    let writer = Writer::new(Client::new(&mock.url), WriterOptions { buffer_bytes: 10, ..batches(100) });
     for number in 0..5 {
         writer.write(&point(number)).unwrap();
     }
@@ -76,7 +76,7 @@ fn a_full_buffer_makes_callers_wait_until_there_is_room() {
 fn a_buffer_full_of_unwritten_points_takes_no_more_until_it_is_flushed() {
     let mock = Mock::new(vec![answer(503, "", ""), stored()]);
     let client = Client::new(&mock.url).retry_for(Duration::ZERO);
-    let writer = Writer::new(client, Batching { buffer_bytes: 10, ..batches(1) });
+    let writer = Writer::new(client, WriterOptions { buffer_bytes: 10, ..batches(1) });
     writer.write(&point(1)).unwrap();
     assert_eq!(writer.write(&point(2)), Err(Error::BufferFull));
     assert_eq!(writer.flush().unwrap_err().points(), 1);
@@ -101,7 +101,7 @@ fn a_writer_that_is_dropped_writes_what_waits() {
 fn rejected_batches_leave_the_buffer() {
     let partial = answer(400, "", r#"{"error":"partial write: field type conflict dropped=1"}"#);
     let mock = Mock::new(vec![partial.clone(), answer(404, "", ""), partial, stored()]);
-    let writer = Writer::new(Client::new(&mock.url), Batching { buffer_bytes: 10, ..batches(1) });
+    let writer = Writer::new(Client::new(&mock.url), WriterOptions { buffer_bytes: 10, ..batches(1) });
     for number in 0..4 {
         writer.write(&point(number)).unwrap();
     }
@@ -144,7 +144,7 @@ fn the_callback_gets_every_failed_batch_without_a_flush() {
     let client = Client::new(&mock.url).retry_for(Duration::ZERO);
     let (sender, failed) = mpsc::channel();
     let writer =
-        Writer::with_error_callback(client, Batching { buffer_bytes: 10, ..batches(1) }, move |batch| {
+        Writer::with_error_callback(client, WriterOptions { buffer_bytes: 10, ..batches(1) }, move |batch| {
             sender.send(format!("{}: {}", batch.error, batch.lines)).unwrap();
         });
     for number in 0..3 {
