@@ -1,5 +1,7 @@
-"""Writes bodies of ten integer fields to a server under callgrind, which counts from the second quarter of them on. With TIMES it counts
-none of that but questions about it, each asked so many times once all is in files.
+"""Writes bodies with ten integer fields to a server that runs under callgrind.
+
+Profiling starts after the first quarter of the bodies. If TIMES is given, profiles queries instead of
+writes: each query runs TIMES times, after the cache has been flushed to TSM files.
 
   bench/bodies.py PORT PID HOSTS BODIES ROWS [TIMES]
 """
@@ -13,7 +15,7 @@ import urllib.parse
 port, pid, hosts, bodies, rows, *times = map(int, sys.argv[1:])
 TAGS = 'region=eu-central-1,datacenter=eu-central-1a,os=Ubuntu16.10,arch=x86,team=SF,service=6,service_version=0'
 FIELDS = ['user', 'system', 'idle', 'nice', 'iowait', 'irq', 'softirq', 'steal', 'guest', 'guest_nice']
-QUESTIONS = [
+QUERIES = [
     "SELECT max(usage_user) FROM cpu WHERE hostname = 'host_7' AND {span} GROUP BY time(1m)",
     "SELECT max(*) FROM cpu WHERE hostname =~ /host_1./ AND {span} GROUP BY time(1h)",
     'SELECT mean(*) FROM cpu WHERE {span} GROUP BY time(1h), hostname',
@@ -23,15 +25,16 @@ QUESTIONS = [
 ]
 
 
-def count(word):
-    subprocess.run(['callgrind_control', '-i', word, str(pid)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
+def set_profiling(state):
+    subprocess.run(['callgrind_control', '-i', state, str(pid)],
+                   stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
 
 
-def ask(path):
+def get(path):
     connection.request('GET', path)
-    answer = connection.getresponse()
-    text = answer.read().decode()
-    assert answer.status == 200 and '"error"' not in text, text[:500]
+    response = connection.getresponse()
+    text = response.read().decode()
+    assert response.status == 200 and '"error"' not in text, text[:500]
     return text
 
 
@@ -40,26 +43,28 @@ values = [[50] * len(FIELDS) for _ in range(hosts)]
 connection = http.client.HTTPConnection('127.0.0.1', port, timeout=120)
 for body in range(bodies):
     if body == bodies // 4 and not times:
-        count('on')
+        set_profiling('on')
     lines = []
     for row in range(body * rows, (body + 1) * rows):
         host = row % hosts
         values[host] = [min(100, max(0, value + random.randint(-2, 2))) for value in values[host]]
         fields = ','.join(f'usage_{name}={value}i' for name, value in zip(FIELDS, values[host]))
-        lines.append(f'cpu,hostname=host_{host},rack={host % 100},{TAGS} {fields} {1700000000 + row // hosts * 10}000000000')
+        timestamp = f'{1700000000 + row // hosts * 10}000000000'
+        lines.append(f'cpu,hostname=host_{host},rack={host % 100},{TAGS} {fields} {timestamp}')
     connection.request('POST', '/write?db=d', '\n'.join(lines))
-    answer = connection.getresponse()
-    assert answer.status == 204, answer.read()
-    answer.read()
+    response = connection.getresponse()
+    assert response.status == 204, response.read()
+    response.read()
 if times:
-    while any(line.startswith('tidemark_cache_rows{') and not line.endswith(' 0') for line in ask('/metrics').splitlines()):
+    while any(line.startswith('tidemark_cache_rows{') and not line.endswith(' 0')
+              for line in get('/metrics').splitlines()):
         time.sleep(1)
     span = f'time >= 1700000000s AND time < {1700000000 + bodies * rows // hosts * 10}s'
-    paths = ['/query?db=d&q=' + urllib.parse.quote(question.format(span=span)) for question in QUESTIONS]
-    # The first time opens files.
-    for turn in range(times[0] + 1):
-        if turn == 1:
-            count('on')
+    paths = ['/query?db=d&q=' + urllib.parse.quote(query.format(span=span)) for query in QUERIES]
+    # The first run is a warm-up that opens files.
+    for run in range(times[0] + 1):
+        if run == 1:
+            set_profiling('on')
         for path in paths:
-            ask(path)
-count('off')
+            get(path)
+set_profiling('off')

@@ -1,5 +1,6 @@
-//! Rows into the cache and out again as columns: ten integer fields, 4,000 or 100 series, batches of 10,000 rows. Then
-//! second rows of a million series, and those series alone.
+//! Benchmarks inserting rows into the cache and reading them back as columns, with ten integer fields, 100 or
+//! 4,000 series, and batches of 10,000 rows. Also measures adding a second row to each of a million series,
+//! and the active index on its own.
 
 use std::cell::RefCell;
 use std::hint::black_box;
@@ -15,14 +16,14 @@ const ROWS: usize = 10_000;
 
 fn key(host: usize) -> Vec<u8> {
     format!(
-        "cpu,arch=x86,datacenter=eu-central-1a,hostname=host_{host},os=Ubuntu16.10,rack={},region=eu-central-1,\
-         service=6,service_environment=staging,service_version=0,team=SF",
+        "cpu,arch=x86,datacenter=eu-central-1a,hostname=host_{host},os=Ubuntu16.10,rack={},\
+         region=eu-central-1,service=6,service_environment=staging,service_version=0,team=SF",
         host % 100
     )
     .into_bytes()
 }
 
-/// `count` batches, one row per series and ten seconds, series after series.
+/// Builds `count` batches that cycle through the series, with one row per series every ten seconds.
 fn batches(series: usize, count: usize) -> Vec<Batch> {
     let names: Vec<String> = (0..10).map(|n| format!("usage_{n}")).collect();
     let mut row = 0usize;
@@ -98,7 +99,7 @@ fn bench(criterion: &mut Criterion) {
             });
         });
         group.bench_function("read", |bencher| bencher.iter(|| read_all(&index, &cache)));
-        // Every second batch passes the one before, as those of two connections do.
+        // Swap each pair of batches to simulate out-of-order arrival from two connections.
         let (mut index, mut cache) = (ActiveIndex::new(), Cache::new());
         for pair in batches.chunks(2) {
             for batch in pair.iter().rev() {

@@ -1,6 +1,6 @@
-//! Columns of 1,024 values into bytes and back: ours, hot and cold, beside tsz-compress (integers), Gorilla (floats, with
-//! a timestamp each) and pco; and our hot ones decoded and folded, which is what a scan does. The bytes a value takes are
-//! printed first.
+//! Benchmarks encoding and decoding columns of 1,024 values. Compares Tidemark's hot and cold codecs with
+//! tsz-compress (integers), Gorilla (floats, each with a timestamp) and pco. Also measures decoding and
+//! aggregating hot columns, as a scan does. Each case first prints its bytes per value.
 
 use std::hint::black_box;
 
@@ -12,7 +12,7 @@ use tsz::{DataPoint, Decode, Encode, StdDecoder, StdEncoder};
 
 extern crate alloc;
 
-/// tsz-compress makes a compressor of each row type.
+/// tsz-compress generates a compressor for each row type.
 mod row {
     use tsz_compress::prelude::*;
 
@@ -28,7 +28,7 @@ use tsz_compress::prelude::{TszCompressV2, TszDecompressV2};
 const COUNT: usize = 1024;
 const PCO_LEVEL: usize = 8;
 
-/// A walk that is the same on every run.
+/// A deterministic pseudorandom number generator.
 struct Walk(u64);
 
 impl Walk {
@@ -110,7 +110,7 @@ fn tsz_compress(values: &[i64]) -> Vec<u8> {
 
 fn tsz_decompress(bytes: &[u8]) -> Vec<i64> {
     let mut decompressor = row::decompress::RowDecompressorImpl::new();
-    decompressor.decompress(bytes).expect("just made");
+    decompressor.decompress(bytes).expect("failed to decode");
     decompressor.col_value().to_vec()
 }
 
@@ -135,7 +135,7 @@ fn told(case: &str, codec: &str, bytes: &[u8]) {
     println!("{case}: {codec} {:.3} B/value", bytes.len() as f64 / COUNT as f64);
 }
 
-/// One encoder and decoder on one column.
+/// Benchmarks one codec on one column.
 fn compare(
     criterion: &mut Criterion,
     case: &str,
@@ -155,14 +155,14 @@ fn compare(
     group.finish();
 }
 
-/// Decodes a hot column and folds it.
+/// Benchmarks decoding and aggregating a hot column.
 fn fold(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: FieldType) {
     let mut group = criterion.benchmark_group(format!("codec/{case}"));
     group.throughput(Throughput::Elements(COUNT as u64));
     group.sample_size(20);
     group.warm_up_time(std::time::Duration::from_millis(100));
     group.measurement_time(std::time::Duration::from_millis(400));
-    let decoded = || decode_column(kind, black_box(bytes), COUNT).expect("just made");
+    let decoded = || decode_column(kind, black_box(bytes), COUNT).expect("failed to decode");
     group.bench_function("hot/decode and sum", |bencher| {
         bencher.iter(|| match decoded() {
             ColumnData::Integer(values) => {
@@ -173,7 +173,7 @@ fn fold(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: FieldType) {
         });
     });
     if kind == FieldType::Float {
-        // What windows ask for: of a whole block the statistics have the sum.
+        // Scans sum values per window, because block statistics already hold the sum of a whole block.
         let windows =
             std::array::from_fn(|at| at * COUNT / kernel::TOGETHER..(at + 1) * COUNT / kernel::TOGETHER);
         group.bench_function("hot/decode and sum by four windows", |bencher| {
@@ -199,7 +199,7 @@ fn bench(criterion: &mut Criterion) {
         for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
             let encode = || ours(Values::Integer(&values), temperature);
             compare(criterion, &case, codec, encode, |bytes| {
-                black_box(decode_column(FieldType::Integer, bytes, COUNT).expect("just made"));
+                black_box(decode_column(FieldType::Integer, bytes, COUNT).expect("failed to decode"));
             });
         }
         fold(criterion, &case, &ours(Values::Integer(&values), Temperature::Hot), FieldType::Integer);
@@ -212,16 +212,16 @@ fn bench(criterion: &mut Criterion) {
                 black_box(tsz_decompress(bytes));
             },
         );
-        let encode = || pco::standalone::simple_compress(&values, &config).expect("numbers");
+        let encode = || pco::standalone::simple_compress(&values, &config).expect("failed to compress");
         compare(criterion, &case, "pco", encode, |bytes| {
-            black_box(pco::standalone::simple_decompress::<i64>(bytes).expect("just made"));
+            black_box(pco::standalone::simple_decompress::<i64>(bytes).expect("failed to decode"));
         });
     }
     for (case, values) in floats().into_iter().map(|(name, values)| (format!("float_{name}"), values)) {
         for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
             let encode = || ours(Values::Float(&values), temperature);
             compare(criterion, &case, codec, encode, |bytes| {
-                black_box(decode_column(FieldType::Float, bytes, COUNT).expect("just made"));
+                black_box(decode_column(FieldType::Float, bytes, COUNT).expect("failed to decode"));
             });
         }
         fold(criterion, &case, &ours(Values::Float(&values), Temperature::Hot), FieldType::Float);
@@ -234,9 +234,9 @@ fn bench(criterion: &mut Criterion) {
                 assert_eq!(black_box(gorilla_decode(bytes)).len(), COUNT);
             },
         );
-        let encode = || pco::standalone::simple_compress(&values, &config).expect("numbers");
+        let encode = || pco::standalone::simple_compress(&values, &config).expect("failed to compress");
         compare(criterion, &case, "pco", encode, |bytes| {
-            black_box(pco::standalone::simple_decompress::<f64>(bytes).expect("just made"));
+            black_box(pco::standalone::simple_decompress::<f64>(bytes).expect("failed to decode"));
         });
     }
     for (case, values) in times().into_iter().map(|(name, values)| (format!("time_{name}"), values)) {
@@ -248,7 +248,7 @@ fn bench(criterion: &mut Criterion) {
         };
         compare(criterion, &case, "hot", encode, |bytes| {
             let mut times = Vec::with_capacity(COUNT);
-            timestamp::decode(bytes, COUNT, first, last, &mut times).expect("just made");
+            timestamp::decode(bytes, COUNT, first, last, &mut times).expect("failed to decode");
             black_box(times);
         });
         compare(
@@ -260,9 +260,9 @@ fn bench(criterion: &mut Criterion) {
                 black_box(tsz_decompress(bytes));
             },
         );
-        let encode = || pco::standalone::simple_compress(&values, &config).expect("numbers");
+        let encode = || pco::standalone::simple_compress(&values, &config).expect("failed to compress");
         compare(criterion, &case, "pco", encode, |bytes| {
-            black_box(pco::standalone::simple_decompress::<i64>(bytes).expect("just made"));
+            black_box(pco::standalone::simple_decompress::<i64>(bytes).expect("failed to decode"));
         });
     }
 }

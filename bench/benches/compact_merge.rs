@@ -1,7 +1,8 @@
-//! From the cache to one file, on the simulated disk, so that only CPU is measured. Figures are per value.
+//! Benchmarks snapshots and compaction on the simulated disk, so that only CPU time is measured. Results are
+//! per value.
 //!
-//! * long series: a snapshot of 4,000 series × 100 rows × ten integers, and the full merge of eight of those.
-//! * short series: a snapshot of 200,000 series × 5 rows × one float, and the same again, which is merged with it.
+//! * Long series: eight snapshots of 4,000 series × 100 rows × ten integers, then a full compaction.
+//! * Short series: two snapshots of 200,000 series × 5 rows × one float, then a full compaction.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use tidemark_engine::store::{ShardWrite, Step, Store, StoreOptions};
 
 const SECOND: u64 = 1_000_000_000;
 
-/// What is written: so many snapshots of so many rows of each series.
+/// The workload. Each of the `snapshots` snapshots has `rows` rows per series.
 #[derive(Clone, Copy)]
 struct Load {
     series: usize,
@@ -34,7 +35,8 @@ impl Load {
         (self.series * self.rows * self.fields * self.snapshots) as u64
     }
 
-    /// One row of every series at `at` tens of seconds; values walk.
+    /// Builds a batch with one row per series at time step `at` (ten seconds each). Values follow a random
+    /// walk.
     fn batch(&self, at: usize, walk: &mut [i64]) -> Batch {
         let names: Vec<String> = (0..self.fields).map(|n| format!("usage_{n}")).collect();
         let mut builder = BatchBuilder::new();
@@ -42,7 +44,7 @@ impl Load {
         let mut values = Vec::new();
         let mut seed = at as u64;
         for host in 0..self.series {
-            // The same tags every time, in no order.
+            // Tag values are pseudorandom but fixed for each host.
             let tag = (host as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
             let key = SeriesKey::build(
                 b"cpu",
@@ -80,7 +82,8 @@ async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Duration {
     start.elapsed()
 }
 
-/// Time of the snapshots before the last one, and of that one with the full merge it completes.
+/// Returns the time spent on all snapshots but the last, and the time spent on the last snapshot plus the
+/// full compaction.
 async fn measure(load: Load) -> (Duration, Duration) {
     let options = StoreOptions {
         cache_snapshot_bytes: 1 << 30,

@@ -1,8 +1,8 @@
-//! ns per line of line protocol: parsing alone, and with routing into batches.
+//! Benchmarks line protocol parsing, alone and with routing into batches. Results are per line.
 //!
-//! `TSBS` is the line of that benchmark's cpu-only shape: 10 tags, 10 integer fields, about 344 bytes. Hosts send in
-//! turn, so that a body of 10,000 lines repeats each of 100 series a hundred times, and each of 4,000 two or three
-//! times. Of a million series each body has others.
+//! `TSBS` is that suite's cpu-only workload: 10 tags, 10 integer fields, about 344 bytes per line. Lines
+//! cycle through the hosts, so a body of 10,000 lines contains each of 100 series 100 times, or each of 4,000
+//! series two or three times. With a million series, no two bodies share a series.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tidemark_engine::model::{ShardGroupId, ShardId};
 const LINES: usize = 10_000;
 const START: i64 = 1_451_606_400_000_000_000;
 
-/// A plain generator: the same body every time.
+/// A xorshift generator, so that every run uses the same bodies.
 struct Random(u64);
 
 impl Random {
@@ -46,8 +46,8 @@ fn cpu_only(hosts: usize) -> String {
     let tags: Vec<String> = (0..hosts)
         .map(|host| {
             format!(
-                "cpu,arch=x86,datacenter=us-west-1{},hostname=host_{host},os=Ubuntu16.10,rack={},region=us-west-1,\
-                 service={},service_environment=production,service_version={},team=SF",
+                "cpu,arch=x86,datacenter=us-west-1{},hostname=host_{host},os=Ubuntu16.10,rack={},\
+                 region=us-west-1,service={},service_environment=production,service_version={},team=SF",
                 (b'a' + (host % 3) as u8) as char,
                 random.next() % 100,
                 random.next() % 20,
@@ -77,14 +77,15 @@ fn one_float_each() -> String {
         .collect()
 }
 
-/// A million series in a hundred bodies, their tags in an order of their own.
+/// Builds 100 bodies that cover a million series, with unsorted tags.
 fn a_million_series() -> Vec<String> {
     let mut random = Random(0x2545_f491_4f6c_dd1d);
     let mut line = |host: usize| {
         let (rack, unit, value) = (random.next() % 100, random.next() % 1_000, random.next() % 10_000);
         let value = value as f64 / 100.0;
         format!(
-            "state,host=host_{host},region=eu-central-1,unit=unit_{unit},rack={rack} value={value:.2} {START}\n"
+            "state,host=host_{host},region=eu-central-1,unit=unit_{unit},rack={rack} \
+             value={value:.2} {START}\n"
         )
     };
     (0..100).map(|body| (body * LINES..(body + 1) * LINES).map(&mut line).collect()).collect()
@@ -94,7 +95,8 @@ fn with_strings(hosts: usize) -> String {
     (0..LINES)
         .map(|line| {
             format!(
-                "syslog,host=h{},severity=info message=\"connection from 10.0.0.{} closed, after {line} ms\",facility=3i,ok=true {START}\n",
+                "syslog,host=h{},severity=info \
+                 message=\"connection from 10.0.0.{} closed, after {line} ms\",facility=3i,ok=true {START}\n",
                 line % hosts,
                 line % 250
             )
@@ -158,7 +160,7 @@ fn benches(c: &mut Criterion) {
     ];
     for (name, bodies) in &bodies {
         let mut bodies = bodies.iter().cycle();
-        let mut next = || bodies.next().expect("there is one").as_str();
+        let mut next = || bodies.next().expect("there is at least one body").as_str();
         let mut group = c.benchmark_group(*name);
         group.throughput(Throughput::Elements(LINES as u64));
         group.sample_size(30);

@@ -1,5 +1,6 @@
-//! Folding windows and finding last points over TSM files: host CPU metrics of ten integer gauges, one row every ten
-//! seconds. Throughput is in values; `influxd` 1.x needs about 200 ns of CPU per value for the same question.
+//! Benchmarks windowed aggregates and last-point queries over TSM files. The data is ten integer CPU gauges
+//! per host, with one row every ten seconds. Throughput is in values; `influxd` 1.x needs about 200 ns of CPU
+//! per value for the same query.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -27,7 +28,7 @@ fn field_name(at: usize) -> Vec<u8> {
 }
 
 async fn file(disk: &SimDisk) -> TsmReader<SimDisk> {
-    disk.create_dir_all("data").await.expect("a folder");
+    disk.create_dir_all("data").await.expect("failed to create the data directory");
     let mut writer = TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("created");
     let mut keys: Vec<Vec<u8>> = (0..HOSTS)
         .map(|host| SeriesKey::build(b"cpu", &[(b"host", format!("host_{host}").as_bytes())]).0)
@@ -80,8 +81,9 @@ fn request(kind: PartialKind, window: Option<Window>, dimensions: &[&str]) -> Sc
 
 async fn run(reader: &TsmReader<SimDisk>, request: ScanRequest) -> usize {
     let files = vec![FileSource { reader: reader.clone(), masks: None, held: None }];
-    let mut scan =
-        Scan::over(vec![ShardSources::of_files(files)], request, None).await.expect("a good request");
+    let mut scan = Scan::over(vec![ShardSources::of_files(files)], request, None)
+        .await
+        .expect("failed to start the scan");
     let mut chunks = 0;
     while scan.next().await.expect("readable").is_some() {
         chunks += 1;

@@ -1,8 +1,8 @@
-//! CPU of one group commit: entries into a record, lz4 or not, checksum, hand-over to the disk. The disk takes the
-//! bytes and forgets them, so that no copy of its own is measured.
+//! Benchmarks the CPU cost of one WAL group commit: encoding the record, optional lz4 compression, the
+//! checksum and submitting the write. The disk discards the bytes, so no copy on its side is measured.
 //!
-//! A point is TSBS's: ten tags, ten small integers, one series per host. Batches of 100 to 5,000 points, a group of one
-//! batch. Budget: 0.15 us a point.
+//! Points follow TSBS: ten tags, ten small integers and one series per host. Each commit has one batch of 100
+//! to 5,000 points. The budget is 0.15 µs per point.
 
 use std::cell::Cell;
 use std::hint::black_box;
@@ -18,7 +18,7 @@ use tidemark_engine::model::varint::{put_varint, zigzag};
 use tidemark_engine::model::{Batch, FieldType, ShardGroupId, ShardId, series_key};
 use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay};
 
-/// Takes everything, keeps nothing; counts the bytes.
+/// A disk that counts and discards all written bytes.
 #[derive(Clone, Default)]
 struct Void {
     written: Rc<Cell<u64>>,
@@ -90,7 +90,7 @@ impl DiskFile for VoidFile {
     }
 }
 
-/// A scrape of `points` hosts.
+/// Builds a batch with one point for each of `points` hosts.
 fn batch(points: u64) -> Batch {
     let mut builder = BatchBuilder::new();
     let mut values = Vec::new();
@@ -99,8 +99,8 @@ fn batch(points: u64) -> Batch {
     let shape = builder.add_shape(b"cpu", names.iter().map(|name| (FieldType::Integer, name.as_bytes())));
     for host in 0..points {
         let key = format!(
-            "cpu,arch=x64,datacenter=eu-west-1{},hostname=host_{host},os=Ubuntu16.04LTS,rack={},region=eu-west-1,\
-             service={},service_environment=production,service_version=1,team=SF",
+            "cpu,arch=x64,datacenter=eu-west-1{},hostname=host_{host},os=Ubuntu16.04LTS,rack={},\
+             region=eu-west-1,service={},service_environment=production,service_version=1,team=SF",
             host % 3,
             host % 97,
             host % 19
@@ -120,7 +120,7 @@ fn wal(disk: &Void, compression: Compression) -> Wal<Void> {
     let journal = JournalOptions { compression, ..JournalOptions::preallocated() };
     let options = WalOptions { journal, live_bytes_max: u64::MAX };
     let (wal, _) = block_on(async { WalReplay::open(disk.clone(), 1, options).await?.finish(0).await })
-        .expect("the void takes everything");
+        .expect("the null disk cannot fail");
     wal
 }
 
@@ -137,10 +137,10 @@ fn append(criterion: &mut Criterion) {
             group.bench_with_input(id, &batch, |bencher, batch| {
                 bencher.iter(|| {
                     let entry = Entry::Write { shard, group: group_id, batch: batch.as_bytes() };
-                    let sequence = block_on(wal.append(&[entry])).expect("the void takes everything");
+                    let sequence = block_on(wal.append(&[entry])).expect("the null disk cannot fail");
                     wal.snapshotted(shard, sequence);
                     if wal.stats().segments_now > 4 {
-                        block_on(wal.upkeep()).expect("the void takes everything");
+                        block_on(wal.upkeep()).expect("the null disk cannot fail");
                     }
                 });
             });

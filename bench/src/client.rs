@@ -1,12 +1,13 @@
-//! A small blocking HTTP/1.1 client: keep-alive, Content-Length and chunked answers.
+//! A minimal blocking HTTP/1.1 client with keep-alive, Content-Length and chunked responses.
 //!
-//! Its own code so that the client's cost is known and small; it speaks only what the measured servers answer.
+//! It is hand-written so that its overhead is small and known. It supports only the responses that the
+//! benchmarked servers send.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// Longest wait for an answer.
+/// The socket read and write timeout.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Client {
@@ -18,7 +19,7 @@ pub struct Client {
 pub struct Answer {
     pub status: u16,
     pub body: Vec<u8>,
-    /// Seconds the server asks to wait before trying again.
+    /// The `Retry-After` header, in seconds.
     pub retry_after: Option<u64>,
 }
 
@@ -40,7 +41,8 @@ impl Client {
         self.collected("POST", path, headers, body)
     }
 
-    /// Posts; the answer's status, and its body piece by piece as it comes: answers larger than this client's memory.
+    /// Sends a POST request, passes the response body to `on_chunk` as it arrives, and returns the status.
+    /// Use this for responses that may not fit in memory.
     pub fn post_streaming(
         &mut self,
         path: &str,
@@ -51,7 +53,7 @@ impl Client {
         self.request("POST", path, headers, body, piece).map(|head| head.status)
     }
 
-    /// Sends an InfluxQL statement; the text of the answer.
+    /// Executes an InfluxQL statement and returns the response body.
     pub fn query(&mut self, database: &str, statement: &str) -> Result<String, String> {
         let path = format!("/query?db={}&q={}", encode(database), encode(statement));
         let answer = self.post(&path, "", b"")?;
@@ -81,7 +83,7 @@ impl Client {
         let fresh = self.stream.is_none();
         match self.exchange(&head, body, piece) {
             Err(_) if !fresh => {
-                // A kept connection may have been closed meanwhile.
+                // The server may have closed the idle connection.
                 self.stream = None;
                 self.exchange(&head, body, piece)
             }
@@ -163,7 +165,7 @@ fn read_answer(
     Ok(Head { status, retry_after })
 }
 
-/// Hands so many bytes on, as they come.
+/// Passes the next `left` bytes to `on_chunk` as they arrive.
 fn hand_on(
     stream: &mut TcpStream,
     incoming: &mut Incoming,
@@ -182,16 +184,16 @@ fn hand_on(
     Ok(())
 }
 
-/// What came in and is not taken yet. The memory behind it is zeroed once, not at every read.
+/// Received bytes that have not been consumed. The backing memory is zeroed once, not on every read.
 #[derive(Default)]
 struct Incoming {
     bytes: Vec<u8>,
-    /// Of `bytes`: those before are taken, those from `end` on have not come.
+    /// The unconsumed bytes are `bytes[start..end]`.
     start: usize,
     end: usize,
 }
 
-/// Room for a read.
+/// The minimum free space for each read.
 const READ_BYTES: usize = 256 * 1024;
 
 impl Incoming {
@@ -207,7 +209,7 @@ impl Incoming {
         (self.start, self.end) = (0, 0);
     }
 
-    /// Waits for more.
+    /// Blocks until more bytes arrive.
     fn fill(&mut self, stream: &mut TcpStream) -> std::io::Result<()> {
         if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
@@ -218,7 +220,7 @@ impl Incoming {
         }
         let read = loop {
             match stream.read(&mut self.bytes[self.end..]) {
-                // A stopped process that goes on.
+                // This happens when the process is stopped and resumed.
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
                 read => break read?,
             }

@@ -1,8 +1,8 @@
-//! `compare`: answers that `query --save` kept from two servers, value by value.
+//! `compare`: compares, value by value, the responses that `query --save` stored for two servers.
 //!
-//! Floats may differ by a few units in the last place: servers add in different orders. InfluxDB 1.6 leaves
-//! `"partial": true` on a series of more than 10,000 rows though all of them follow (1.8 and Tidemark do not): such answers
-//! are counted by themselves. Everything else is equal or is reported.
+//! Floats may differ by a few units in the last place, because servers sum in different orders. InfluxDB 1.6
+//! leaves `"partial": true` on a complete series of more than 10,000 rows (1.8 and Tidemark do not), so such
+//! responses are counted separately. Every other difference is reported.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,11 @@ use serde_json::Value;
 
 #[derive(Args)]
 pub struct Options {
-    /// Folder of the one server.
+    /// Directory with the first server's responses.
     left: PathBuf,
-    /// Folder of the other.
+    /// Directory with the second server's responses.
     right: PathBuf,
-    /// How many representable floats two floats may lie apart.
+    /// Maximum difference between two floats, in units in the last place.
     #[arg(long, default_value_t = 16)]
     ulp: u64,
 }
@@ -24,10 +24,10 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<(), String> {
     let names = names_in(&options.left)?;
     if names.is_empty() {
-        return Err(format!("{}: no answers", options.left.display()));
+        return Err(format!("{}: no saved responses", options.left.display()));
     }
     if let Some(name) = names_in(&options.right)?.iter().find(|name| names.binary_search(name).is_err()) {
-        return Err(format!("{}: is on one side only", options.right.join(name).display()));
+        return Err(format!("{}: missing from the other directory", options.right.join(name).display()));
     }
     let (mut different, mut marked) = (0, 0);
     for name in &names {
@@ -38,16 +38,14 @@ pub fn run(options: &Options) -> Result<(), String> {
             println!("{}: {what}", name.to_string_lossy());
         }
     }
-    println!("{} answers, {different} different", names.len());
+    println!("{} responses, {different} different", names.len());
     if marked > 0 {
-        println!(
-            "{marked} of them with \"partial\": true left on a series of more than {PIECE_ROWS} rows by one server"
-        );
+        println!("{marked} with a stale \"partial\": true on a series of more than {PIECE_ROWS} rows");
     }
-    if different == 0 { Ok(()) } else { Err("answers differ".to_owned()) }
+    if different == 0 { Ok(()) } else { Err("responses differ".to_owned()) }
 }
 
-/// The files of a folder, sorted.
+/// Returns the sorted file names in a directory.
 fn names_in(folder: &Path) -> Result<Vec<OsString>, String> {
     let text = |error: std::io::Error| format!("{}: {error}", folder.display());
     let entries = std::fs::read_dir(folder).map_err(text)?;
@@ -62,10 +60,12 @@ fn read(path: &Path) -> Result<Value, String> {
     serde_json::from_slice(&bytes).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// The rows a server hands to its encoder at once. InfluxDB 1.6 joins such pieces again, but keeps the first one's mark.
+/// The number of rows in a server's internal result chunk. InfluxDB 1.6 concatenates the chunks but keeps the
+/// first one's `partial` flag.
 const PIECE_ROWS: usize = 10_000;
 
-/// Takes the mark `partial` from series whose size explains it, when only one of the answers has it there.
+/// Removes the `partial` flag from each series that is longer than one chunk and has the flag in only one
+/// response. Returns whether any flag was removed.
 fn without_stale_marks(left: &mut Value, right: &mut Value) -> bool {
     fn series(answer: &mut Value) -> impl Iterator<Item = &mut serde_json::Map<String, Value>> {
         fn items<'a>(value: &'a mut Value, name: &str) -> impl Iterator<Item = &'a mut Value> {
@@ -88,7 +88,7 @@ fn without_stale_marks(left: &mut Value, right: &mut Value) -> bool {
     is_found
 }
 
-/// The first place where two answers differ.
+/// Describes the first difference between two responses, if there is one.
 fn difference(left: &Value, right: &Value, ulp: u64, at: &str) -> Option<String> {
     match (left, right) {
         (Value::Array(left), Value::Array(right)) if left.len() == right.len() => left
@@ -124,7 +124,7 @@ fn short(value: &Value) -> String {
     value.to_string().chars().take(80).collect()
 }
 
-/// How many representable floats lie between two.
+/// Returns the distance between two floats in units in the last place.
 fn steps_between(a: f64, b: f64) -> u64 {
     let ordered = |value: f64| {
         let bits = value.to_bits() as i64;
@@ -170,13 +170,13 @@ mod tests {
         );
     }
 
-    /// What [`run`] says of answers in two folders, each a name and its text.
+    /// Calls [`run`] on two directories that contain the given (name, content) files.
     fn ran(left: &[(&str, &str)], right: &[(&str, &str)]) -> Result<(), String> {
         static RUNS: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
         let run_number = RUNS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let folder = std::env::temp_dir().join(format!("compare-{}-{run_number}", std::process::id()));
         for (side, files) in [("left", left), ("right", right)] {
-            std::fs::create_dir_all(folder.join(side)).expect("a folder");
+            std::fs::create_dir_all(folder.join(side)).expect("failed to create the directory");
             for (name, text) in files {
                 std::fs::write(folder.join(side).join(name), text).expect("written");
             }
@@ -193,13 +193,14 @@ mod tests {
         assert_eq!(ran(&[one, other], &[other, one]), Ok(()));
         let many = ["c", "a", "e", "b", "d"].map(|name| (name, "{}"));
         assert_eq!(ran(&many, &many), Ok(()));
-        assert_eq!(ran(&[one], &[("a", "{\"v\":[2]}")]), Err("answers differ".to_owned()));
+        assert_eq!(ran(&[one], &[("a", "{\"v\":[2]}")]), Err("responses differ".to_owned()));
         assert!(ran(&[one, other], &[one, ("b", "[]")]).is_err());
         assert!(ran(&[one, other], &[one]).is_err_and(|error| error.contains("right/b")));
         assert!(
-            ran(&[one], &[one, other]).is_err_and(|error| error.ends_with("right/b: is on one side only"))
+            ran(&[one], &[one, other])
+                .is_err_and(|error| error.ends_with("right/b: missing from the other directory"))
         );
-        assert!(ran(&[], &[]).is_err_and(|error| error.ends_with("left: no answers")));
+        assert!(ran(&[], &[]).is_err_and(|error| error.ends_with("left: no saved responses")));
         assert!(ran(&[("a", "no JSON")], &[one]).is_err());
     }
 

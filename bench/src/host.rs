@@ -1,7 +1,8 @@
-//! `host`: samples this machine's own load, so that there is real input everywhere.
+//! `host`: writes this machine's system metrics, as a source of real data that is always available.
 //!
-//! Reads /proc/stat, /proc/meminfo, /proc/loadavg, /proc/net/dev and /proc/diskstats; measurements `cpu`, `mem`,
-//! `load`, `net` and `disk` with the tag `host` and, where it applies, `cpu`, `interface` or `device`.
+//! Reads /proc/stat, /proc/meminfo, /proc/loadavg, /proc/net/dev and /proc/diskstats. Writes the measurements
+//! `cpu`, `mem`, `load`, `net` and `disk`, tagged with `host` and, where applicable, `cpu`, `interface` or
+//! `device`.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -25,14 +26,14 @@ pub struct Options {
 
 pub fn run(options: &Options) -> Result<(), String> {
     let (points, host) = write_samples(options).map_err(|error| error.to_string())?;
-    println!("{points} points of {host} written to {}", options.target.database);
+    println!("wrote {points} points for host {host} to {}", options.target.database);
     Ok(())
 }
 
 fn write_samples(options: &Options) -> Result<(usize, String), tidemark_client::Error> {
     let client =
         Client::new(&format!("http://{}", options.target.address)).database(&options.target.database);
-    client.query(format!("CREATE DATABASE {}", identifier(&options.target.database))).run()?;
+    client.query(format!("CREATE DATABASE {}", identifier(&options.target.database))).execute()?;
     let host = read("/proc/sys/kernel/hostname").trim().to_owned();
     let samples = (options.seconds * 1_000 / options.interval.max(1)).max(1);
     let bar = ProgressBar::new(samples);
@@ -52,7 +53,7 @@ fn write_samples(options: &Options) -> Result<(usize, String), tidemark_client::
     Ok((written, host))
 }
 
-/// One sample of everything.
+/// Takes one sample of every metric.
 fn sample_host() -> Vec<Point> {
     let mut points = Vec::new();
     for line in read("/proc/stat").lines().filter(|line| line.starts_with("cpu")) {

@@ -1,11 +1,11 @@
-//! `hostile`: one client writes a batch, waits, and writes the next; another one asks queries that would hurt.
+//! `hostile`: measures write latency while another client runs pathological queries.
 //!
-//! 1. The database is made anew, with the data the queries are about.
-//! 2. `--rounds` times: the writer alone, for its part of `--seconds`, then beside every query, one after the other. What else
-//!    happens on the machine meanwhile falls on both.
+//! 1. Recreates the database and loads the data for the queries.
+//! 2. In each of `--rounds` rounds, the writer runs alone for its share of `--seconds`, and then concurrently
+//!    with each query in turn. Alternating spreads background noise over both phases.
 //!
-//! The server must end queries by itself: `[coordinator] query-timeout = "3s"`, and `[engine] memory = "512m"` has it refuse
-//! what would take more. Figures are of the writer: one connection that stays open.
+//! The server must limit the queries itself: set `[coordinator] query-timeout = "3s"` and `[engine] memory =
+//! "512m"`. The results describe the writer, which sends one batch at a time over a persistent connection.
 
 mod statements;
 
@@ -23,9 +23,9 @@ use crate::workload::{self, Shape};
 use crate::{Dialect, Target};
 use statements::Hostile;
 
-/// Bytes of an answer's beginning and end in which its texts are looked for.
+/// How many bytes at each end of a response are searched for the expected strings.
 const LOOKED_AT: usize = 400;
-/// Slowest batches that are shown with the query they were beside, and how much of it.
+/// How many of the slowest batches are reported, and how many characters of the concurrent query are shown.
 const SLOWEST: usize = 8;
 const SHOWN: usize = 60;
 
@@ -33,19 +33,19 @@ const SHOWN: usize = 60;
 pub struct Options {
     #[command(flatten)]
     target: Target,
-    /// What is written.
+    /// The workload to write.
     #[command(flatten)]
     shape: Shape,
-    /// Lines a batch.
+    /// Lines per batch.
     #[arg(long, default_value_t = 10_000)]
     batch: u32,
     /// Milliseconds between an acknowledgement and the next batch.
     #[arg(long, default_value_t = 20)]
     pause_ms: u64,
-    /// Seconds of writes alone, of all rounds.
+    /// Total seconds of writing without queries, across all rounds.
     #[arg(long, default_value_t = 15)]
     seconds: u64,
-    /// Times each query is asked.
+    /// How many times each query runs.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Also prints one line of JSON.
@@ -53,13 +53,13 @@ pub struct Options {
     json: bool,
 }
 
-/// Instead of a query's number.
+/// The query index that signals that all queries have finished.
 const NO_MORE: usize = usize::MAX;
 
-/// What batches took until they were acknowledged, in microseconds.
+/// Batch acknowledgement latencies, in microseconds.
 struct Written {
     took_us: Histogram<u64>,
-    /// Each with the number of the query that was asked last.
+    /// The latency of each batch, with the index of the most recently started query.
     batches: Vec<(u64, usize)>,
 }
 
@@ -69,7 +69,7 @@ impl Written {
     }
 }
 
-/// Writes batches over one connection, in one pass after the other over what was made.
+/// Writes the generated batches repeatedly over one connection.
 struct Writer<'a> {
     options: &'a Options,
     client: Client,
@@ -86,7 +86,8 @@ impl<'a> Writer<'a> {
         Self { options, client: Client::new(&options.target.address), bodies, written: 0, pass_ns }
     }
 
-    /// Until the time is over or there is no query any more: `query` is the number of the one that is asked.
+    /// Writes until `time` has elapsed or the queries have finished. `query` is the index of the running
+    /// query.
     fn write(&mut self, query: &AtomicUsize, time: Duration, written: &mut Written) -> Result<(), String> {
         let path = format!("/write?db={}", encode(&self.options.target.database));
         let started = Instant::now();
@@ -109,7 +110,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The beginning and the end of an answer.
+/// The first and last bytes of a response.
 #[derive(Default)]
 struct Ends {
     begin: Vec<u8>,
@@ -146,7 +147,8 @@ fn shown(statement: &str) -> String {
     statement.chars().take(SHOWN).collect()
 }
 
-/// Asks every query once, `forms` are their encoded texts, and tells which in `query`.
+/// Runs every query once and stores the index of the current one in `query`. `forms` holds the form-encoded
+/// statements.
 fn ask_all(
     options: &Options,
     queries: &[Hostile],
@@ -169,7 +171,7 @@ fn ask_all(
 
 pub fn run(options: &Options) -> Result<(), String> {
     if options.target.dialect != Dialect::Influx {
-        return Err("hostile speaks InfluxQL only".to_owned());
+        return Err("hostile supports only --dialect influx".to_owned());
     }
     prepare(options)?;
     let server = Process::listening_on(&options.target.address);
@@ -177,7 +179,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let (query, queries) = (AtomicUsize::new(0), statements::hostile());
     let forms: Vec<String> =
         queries.iter().map(|(statement, _)| format!("q={}", encode(statement))).collect();
-    // What is met for the first time takes longer: files, the pool, the catalogue.
+    // Warm up, because the first writes create files, pool buffers and cluster metadata.
     writer.write(&query, Duration::from_secs(2), &mut Written::new())?;
     let (mut alone, mut beside) = (Written::new(), Written::new());
     let (mut time_of_queries, mut stolen) = (Duration::ZERO, 0);

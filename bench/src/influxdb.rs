@@ -1,4 +1,5 @@
-//! The folder of a stopped InfluxDB, as `tidemarkd move-in` takes it: as large as wanted, within minutes.
+//! `influxdb`: quickly generates an InfluxDB data directory of any size, as input for `tidemarkd
+//! import-influxdb`.
 
 use std::fs;
 use std::io;
@@ -14,17 +15,17 @@ const WEEK: i64 = 7 * 86_400 * SECOND;
 /// A Monday in 2016.
 const START: i64 = 1_451_865_600 * SECOND;
 
-/// Series of a file: one has 2 GB at most.
+/// Series per TSM file, chosen to stay within the file size limit of 2 GB.
 const FILE_SERIES: u64 = 4_000_000;
 
 #[derive(Args)]
 pub struct Options {
-    /// New or empty; gets `meta` and `data`.
+    /// A new or empty directory in which to create `meta` and `data`.
     folder: PathBuf,
-    /// Each has a field of floats.
+    /// Number of series, each with one float field.
     #[arg(long, default_value_t = 1_000_000)]
     series: u64,
-    /// Of each series, ten seconds apart.
+    /// Values per series, ten seconds apart.
     #[arg(long, default_value_t = 1)]
     values: u32,
 }

@@ -1,4 +1,4 @@
-//! `ingest`: the load over HTTP or line-protocol TCP, with everything it costs the server.
+//! `ingest`: writes a workload over HTTP or TCP and reports throughput, latency and server resource usage.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -22,16 +22,16 @@ pub struct Options {
     target: Target,
     #[command(flatten)]
     shape: Shape,
-    /// Lines a request.
+    /// Lines per request.
     #[arg(long, default_value_t = 10_000)]
     batch: u32,
-    /// Connections at once.
+    /// Number of concurrent connections.
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// Further nodes of the same cluster, as host and port: the connections are dealt to all of them in turn.
-    #[arg(long, value_delimiter = ',')]
-    also: Vec<String>,
-    /// How many owners must have a write before it is acknowledged: any, one, quorum or all; without it the server decides.
+    /// Other nodes of the cluster, as host:port. Connections are distributed round-robin over all nodes.
+    #[arg(long, alias = "also", value_delimiter = ',')]
+    other_nodes: Vec<String>,
+    /// Write consistency level: any, one, quorum or all. By default, the server chooses it.
     #[arg(long)]
     consistency: Option<String>,
     #[arg(long, value_enum, default_value_t = Transport::Http)]
@@ -42,27 +42,27 @@ pub struct Options {
     /// Compresses bodies.
     #[arg(long)]
     gzip: bool,
-    /// Seconds to wait after the last write before the settled figures are taken.
+    /// Seconds to wait for background work after the last write, before measuring the settled results.
     #[arg(long, default_value_t = 60)]
     settle: u64,
-    /// Points a second to hold to, over all connections; 0 is as fast as possible.
+    /// Target points per second across all connections; 0 means unlimited.
     #[arg(long, default_value_t = 0)]
     rate: u64,
-    /// Keeps what is in the database.
+    /// Keeps existing data instead of dropping the database.
     #[arg(long)]
     keep: bool,
-    /// Does not count the points back.
-    #[arg(long)]
-    uncounted: bool,
-    /// Sends nothing before this time, in seconds since 1970: several loads that are made beside one another begin together.
+    /// Skips the final query that verifies the number of stored points.
+    #[arg(long, alias = "uncounted")]
+    no_verify: bool,
+    /// Unix time in seconds at which to start sending, so that concurrent runs start together.
     #[arg(long)]
     begin_at: Option<u64>,
-    /// Shard duration of the database that is made, such as 1h.
+    /// Shard duration of the new database, such as 1h.
     #[arg(long)]
     shard_duration: Option<String>,
-    /// Also tells the latency of requests during which the server (Tidemark) merged files, and of the others.
-    #[arg(long)]
-    merges: bool,
+    /// Also reports request latency during and outside compactions (Tidemark only).
+    #[arg(long, alias = "merges")]
+    compactions: bool,
     /// Also prints one line of JSON.
     #[arg(long)]
     json: bool,
@@ -74,10 +74,10 @@ enum Transport {
     Tcp,
 }
 
-/// What one connection saw.
+/// The statistics of one connection.
 struct Seen {
     latency_us: Histogram<u64>,
-    /// The same again, of requests during which files were merged.
+    /// The latencies of the requests that overlapped a compaction.
     merging_us: Histogram<u64>,
     retries: u64,
     errors: u64,
@@ -102,12 +102,14 @@ pub fn run(options: &Options) -> Result<(), String> {
     let values: u64 = bodies.iter().map(|body| u64::from(body.values)).sum();
     if let Some(begin) = options.begin_at {
         let wait = (UNIX_EPOCH + Duration::from_secs(begin)).duration_since(SystemTime::now());
-        std::thread::sleep(wait.map_err(|late| format!("the load was made {:?} too late", late.duration()))?);
+        let wait = wait.map_err(|late| format!("missed --begin-at by {:?}", late.duration()))?;
+        std::thread::sleep(wait);
     }
 
     let server = Process::listening_on(&target.address);
-    let others: Vec<_> = options.also.iter().filter_map(|address| Process::listening_on(address)).collect();
-    // Of all nodes.
+    let others: Vec<_> =
+        options.other_nodes.iter().filter_map(|address| Process::listening_on(address)).collect();
+    // CPU time summed over all nodes.
     let cpu = || server.iter().chain(&others).map(Process::cpu_seconds).sum::<f64>();
     let threads_before = server.as_ref().map(Process::cpu_seconds_by_thread).unwrap_or_default();
     let (cpu_before, started) = (cpu(), Instant::now());
@@ -138,7 +140,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)] {
         report.figure(&format!("batch_ms_{name}"), latency.value_at_quantile(quantile) as f64 / 1e3);
     }
-    if options.merges {
+    if options.compactions {
         let mut quiet = latency.clone();
         let _ = quiet.subtract(&merging);
         for (name, part) in [("merging", &merging), ("quiet", &quiet)] {
@@ -168,7 +170,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     report.count("retries", retries);
     report.count("errors", errors);
     let expected = u64::from(options.shape.hosts) * u64::from(options.shape.steps);
-    let counted = if options.uncounted { None } else { Some(count_back(&mut client, options)?) };
+    let counted = if options.no_verify { None } else { Some(count_back(&mut client, options)?) };
     if let Some(counted) = counted {
         report.count("points_expected", expected);
         report.count("points_counted", counted);
@@ -179,7 +181,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
     match counted {
         Some(counted) if counted != expected && !options.keep => {
-            Err(format!("{expected} points were acknowledged, {counted} are there"))
+            Err(format!("{expected} points were acknowledged, but the server has {counted}"))
         }
         _ => Ok(()),
     }
@@ -189,7 +191,7 @@ fn histogram() -> Histogram<u64> {
     Histogram::new(3).expect("three digits are valid")
 }
 
-/// CPU seconds between two looks by name of the threads, largest first.
+/// Returns the CPU seconds used between two samples, by thread name, in descending order.
 fn spent_by_thread(before: &[(String, f64)], after: &[(String, f64)]) -> Vec<(String, f64)> {
     let mut spent: BTreeMap<&str, f64> = BTreeMap::new();
     for (name, seconds) in after {
@@ -212,7 +214,7 @@ fn busiest(spent: &[(String, f64)]) -> String {
         .join(", ")
 }
 
-/// How evenly Tidemark's cores share the work; of other servers nothing.
+/// Returns the ratio of the busiest core's CPU time to the mean, or `None` if the server is not Tidemark.
 fn busiest_core_over_mean(spent: &[(String, f64)]) -> Option<f64> {
     let cores: Vec<f64> =
         spent.iter().filter(|(name, _)| name.starts_with("core-")).map(|(_, seconds)| *seconds).collect();
@@ -231,7 +233,7 @@ fn compress(bodies: Vec<Body>) -> Result<Vec<Body>, String> {
         .collect()
 }
 
-/// Sends all bodies over the connections, each taking the next one that is left.
+/// Sends all bodies. Each connection takes the next unsent body.
 fn drive(options: &Options, bodies: &[Body]) -> Vec<Seen> {
     let next = AtomicUsize::new(0);
     let sent_lines = AtomicU64::new(0);
@@ -242,11 +244,13 @@ fn drive(options: &Options, bodies: &[Body]) -> Vec<Seen> {
     let started = Instant::now();
     let watch = MergeWatch::default();
     let seen = std::thread::scope(|scope| {
-        if options.merges {
+        if options.compactions {
             scope.spawn(|| watch.follow(&options.target.address));
         }
-        let nodes: Vec<&str> =
-            std::iter::once(&options.target.address).chain(&options.also).map(String::as_str).collect();
+        let nodes: Vec<&str> = std::iter::once(&options.target.address)
+            .chain(&options.other_nodes)
+            .map(String::as_str)
+            .collect();
         let (next, sent_lines, bar, watch) = (&next, &sent_lines, &bar, &watch);
         let workers: Vec<_> = (0..options.connections)
             .map(|at| Sender::new(options, nodes[at % nodes.len()]))
@@ -262,14 +266,14 @@ fn drive(options: &Options, bodies: &[Body]) -> Vec<Seen> {
     seen
 }
 
-/// Whether the server merges files, asked again and again.
+/// Polls the server's metrics to track whether a compaction is running.
 #[derive(Default)]
 struct MergeWatch {
     is_merging: AtomicBool,
     is_over: AtomicBool,
 }
 
-/// Between two looks; a merge that slows anybody down takes longer.
+/// Any compaction that noticeably slows requests lasts longer than this.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 impl MergeWatch {
@@ -343,7 +347,7 @@ impl Sender {
         }
     }
 
-    /// Sends one body and waits until it is acknowledged; a full server is asked again.
+    /// Sends one body and waits for the acknowledgement. Retries while the server responds with 503.
     fn send(&mut self, body: &Body, retries: &mut u64) -> Result<(), String> {
         match self {
             Self::Http { client, path, headers } => loop {
@@ -377,7 +381,7 @@ impl Sender {
     }
 }
 
-/// Steps of all hosts that can be read back.
+/// Queries the number of stored points of one field, which should equal hosts × steps.
 fn count_back(client: &mut Client, options: &Options) -> Result<u64, String> {
     let (measurement, field) = options.shape.counted();
     match options.target.dialect {

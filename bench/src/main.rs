@@ -1,7 +1,7 @@
-//! `tidemark-bench`: measures ingest and queries against any server with InfluxDB's API, and samples this machine.
+//! `tidemark-bench`: benchmarks ingest and queries on any server with InfluxDB's API.
 //!
-//! All input is made in memory before the clock starts. A run prints a table for people and, with `--json`, one line
-//! for machines.
+//! All input is generated in memory before timing starts. Each run prints a table and, with `--json`, one
+//! line of JSON.
 
 mod client;
 mod compare;
@@ -20,7 +20,7 @@ mod workload;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 #[derive(Parser)]
-#[command(name = "tidemark-bench", version, about = "Measures a server with InfluxDB's API")]
+#[command(name = "tidemark-bench", version, about = "Benchmarks a server with InfluxDB's API")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -28,37 +28,37 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Writes a made-up load and reports rate, latency, CPU, memory and disk.
+    /// Writes a synthetic workload and reports throughput, latency, CPU, memory and disk usage.
     Ingest(ingest::Options),
-    /// Asks the TSBS questions of data written by `ingest` and reports latency.
+    /// Runs the TSBS queries on data written by `ingest` and reports latency.
     Query(query::Options),
-    /// Asks and writes at once, and reports what each does to the other.
+    /// Runs queries and writes concurrently and reports how they affect each other.
     Mixed(mixed::Options),
-    /// Writes beside queries that would hurt, and reports what they do to it.
+    /// Measures write latency while pathological queries run.
     Hostile(hostile::Options),
-    /// Compares answers saved by `query --save` from two servers.
+    /// Compares the responses of two servers saved by `query --save`.
     Compare(compare::Options),
-    /// Writes samples of this machine's own load.
+    /// Writes this machine's system metrics.
     Host(host::Options),
-    /// Makes the folder of a stopped InfluxDB, to be moved in.
+    /// Generates an InfluxDB data directory for import benchmarks.
     Influxdb(influxdb::Options),
-    /// Prints the made-up load as line protocol.
+    /// Prints the synthetic workload as line protocol.
     Print(workload::Shape),
 }
 
-/// Which server is measured.
+/// The server under test.
 #[derive(Args, Clone)]
 pub struct Target {
     /// Host and port of the HTTP API.
     #[arg(long, default_value = "127.0.0.1:8086")]
     pub address: String,
-    /// Database written to and asked.
+    /// Database to write to and query.
     #[arg(long, default_value = "benchmark")]
     pub database: String,
-    /// What kind of server it is: decides how points are counted back and which language queries are in.
+    /// Type of server, which determines the query language and how stored points are counted.
     #[arg(long, value_enum, default_value_t = Dialect::Influx)]
     pub dialect: Dialect,
-    /// The server's folder, to measure bytes on disk.
+    /// The server's data directory, for measuring disk usage.
     #[arg(long)]
     pub data_dir: Option<std::path::PathBuf>,
     /// Name of the server in the report.

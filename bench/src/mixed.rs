@@ -1,16 +1,17 @@
-//! `mixed`: queries while points come in, and what each side does to the other.
+//! `mixed`: measures how concurrent queries and writes affect each other.
 //!
-//! Over data written by `ingest` before, first writes as fast as they are taken, for long enough that snapshots and merges
-//! keep up: the machine's rate. Then rounds, as the speed of a machine that is shared changes within minutes:
-//! 1. after a pause writes alone at a part of that rate;
-//! 2. after a pause the questions alone, one client, in turn;
-//! 3. both at once.
+//! It needs data written by `ingest`. It first writes at full speed, for long enough to include snapshots and
+//! compactions, to find the maximum sustained rate. It then runs several rounds, because the speed of a
+//! shared machine varies within minutes. Each round has three phases:
+//! 1. After a pause, writes alone, at a fraction of the maximum rate.
+//! 2. After a pause, queries alone, one at a time from one client.
+//! 3. Writes and queries together.
 //!
-//! What one side does to the other is told by the medians of all rounds. The questions of 2 and 3 are about nearly the same
-//! data: what the writes as fast as they are taken brought, months, comes before them.
+//! Slowdowns are reported as medians over all rounds. Phases 2 and 3 query nearly the same data, because the
+//! full-speed writes, which add months of data, precede both.
 //!
-//! The written points follow the loaded ones in time. Their bodies are made once; for every further pass the timestamps
-//! in them are moved on, so that no point comes twice.
+//! New points have later timestamps than the preloaded ones. The bodies are generated once and their
+//! timestamps are advanced on each pass, so no point is written twice.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -27,52 +28,54 @@ use crate::report::Report;
 use crate::workload::{self, Random, Shape};
 use crate::{Dialect, Target};
 
-/// Steps of all hosts made in memory.
+/// The number of time steps generated in memory.
 const STEPS_MADE: u32 = 400;
 
 #[derive(Args)]
 pub struct Options {
     #[command(flatten)]
     target: Target,
-    /// The load that was written: decides hosts, the times asked about, and where written points begin.
+    /// The preloaded workload, which determines the hosts, the queried time ranges and the first new
+    /// timestamp.
     #[command(flatten)]
     shape: Shape,
-    /// Questions asked in turn.
+    /// Queries to run in rotation.
     #[arg(
         long,
         value_delimiter = ',',
         value_parser = queries::names(),
-        default_value = "single-groupby-1-1-1,single-groupby-5-1-12,cpu-max-all-8,double-groupby-1,high-cpu-1,lastpoint"
+        default_value = "single-groupby-1-1-1,single-groupby-5-1-12,cpu-max-all-8,\
+                         double-groupby-1,high-cpu-1,lastpoint"
     )]
     only: Vec<String>,
-    /// Seconds of the writes as fast as they are taken. For a short while a server takes more than it can go on with: what
-    /// it leaves for later is not part of the machine's rate.
+    /// Seconds of full-speed writes. Short runs overestimate the sustained rate, because the server defers
+    /// background work.
     #[arg(long, default_value_t = 60)]
     full_seconds: u64,
-    /// Rounds of writes, of questions, and of both.
+    /// Number of rounds, each with a write phase, a query phase and a combined phase.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Seconds of each of their parts.
+    /// Seconds per phase.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Lines a write.
+    /// Lines per write.
     #[arg(long, default_value_t = 10_000)]
     batch: u32,
-    /// Connections that write.
+    /// Number of write connections.
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// Part of the machine's rate that is written beside the queries.
-    #[arg(long, default_value_t = 0.5)]
-    part: f64,
-    /// Questions a second, timed from when each was due; 0 asks the next one once the last is answered, which takes
-    /// what CPU the writes leave.
-    #[arg(long, default_value_t = 0.0)]
-    questions_per_second: f64,
-    /// Niceness of the thread that asks. On the machine of the server it waits for a CPU beside it and the writers, which a
-    /// client on another machine does not: below 0 that wait is left out of what is measured. Takes root.
-    #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
-    asker_nice: i32,
-    /// Seconds after writes, for files to be written and merged.
+    /// Write rate during the rounds, as a fraction of the maximum rate.
+    #[arg(long, alias = "part", default_value_t = 0.5)]
+    rate_fraction: f64,
+    /// Queries per second, with latency measured from each query's scheduled start. With 0, queries run back
+    /// to back and use all CPU time that the writes leave.
+    #[arg(long, alias = "questions-per-second", default_value_t = 0.0)]
+    queries_per_second: f64,
+    /// Nice value of the query thread. On the server's machine, this thread competes for CPU with the server
+    /// and the writers. A negative value (requires root) keeps that delay out of the measured latency.
+    #[arg(long, alias = "asker-nice", default_value_t = 0, allow_negative_numbers = true)]
+    query_nice: i32,
+    /// Seconds to wait after writes for snapshots and compactions to finish.
     #[arg(long, default_value_t = 15)]
     settle: u64,
     /// Also prints one line of JSON.
@@ -80,28 +83,28 @@ pub struct Options {
     json: bool,
 }
 
-/// What the writers saw in one part.
+/// The write statistics of one phase.
 struct Written {
     latency_us: Histogram<u64>,
     lines: u64,
     seconds: f64,
-    /// The server was full.
+    /// The number of 503 responses.
     retries: u64,
 }
 
-/// What the asking client saw.
+/// The query latencies of one phase, in microseconds.
 struct Asked {
     all: Histogram<u64>,
     by_question: Vec<Histogram<u64>>,
 }
 
-/// What one round showed.
+/// The results of one round.
 struct Round {
     alone: Written,
     idle: Asked,
     beside: Written,
     loaded: Asked,
-    /// Of all processors, while both worked.
+    /// Steal time of all CPUs during the combined phase.
     stolen_ticks: u64,
 }
 
@@ -123,7 +126,7 @@ fn ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
-/// All of what the rounds saw of one kind.
+/// Merges histograms into one.
 fn together<'a>(histograms: impl Iterator<Item = &'a Histogram<u64>>) -> Histogram<u64> {
     let mut all = histogram();
     for histogram in histograms {
@@ -140,7 +143,7 @@ fn median(mut figures: Vec<f64>) -> f64 {
 
 pub fn run(options: &Options) -> Result<(), String> {
     if options.target.dialect != Dialect::Influx {
-        return Err("mixed speaks InfluxQL only".to_owned());
+        return Err("mixed supports only --dialect influx".to_owned());
     }
     let shape = &options.shape;
     let after = Shape {
@@ -148,7 +151,7 @@ pub fn run(options: &Options) -> Result<(), String> {
         steps: STEPS_MADE,
         ..shape.clone()
     };
-    // Each connection has its own bodies, and moves on by all that are made.
+    // Each connection has its own bodies. Each pass advances them by the whole generated time span.
     let mut bodies: Vec<Vec<Moving>> = (0..options.connections).map(|_| Vec::new()).collect();
     for (at, body) in workload::generate(&after, options.batch).into_iter().enumerate() {
         bodies[at % options.connections].push(Moving::new(body));
@@ -160,7 +163,7 @@ pub fn run(options: &Options) -> Result<(), String> {
 
     let full_time = Duration::from_secs(options.full_seconds);
     let full = write(options, &mut bodies, &mut passes, pass_ns, 0.0, full_time)?;
-    let rate = full.lines as f64 / full.seconds * options.part;
+    let rate = full.lines as f64 / full.seconds * options.rate_fraction;
     let settle = || std::thread::sleep(Duration::from_secs(options.settle));
     let mut rounds = Vec::new();
     for _ in 0..options.rounds {
@@ -174,7 +177,7 @@ pub fn run(options: &Options) -> Result<(), String> {
             let asking = scope.spawn(|| ask(options, &ended, time * 4));
             let beside = write(options, &mut bodies, &mut passes, pass_ns, rate, time);
             ended.store(true, Ordering::Relaxed);
-            (beside, asking.join().expect("the asking thread panicked"))
+            (beside, asking.join().expect("the query thread panicked"))
         });
         let stolen_ticks = stolen_ticks() - stolen_before;
         rounds.push(Round { alone, idle, beside: beside?, loaded: loaded?, stolen_ticks });
@@ -224,7 +227,7 @@ fn report_of(options: &Options, full: &Written, rate: f64, rounds: &[Round]) -> 
         report.text(name, format!("idle {idle}, loaded {loaded} ms"));
     }
     let each = |times: fn(&Round) -> f64| rounds.iter().map(times).collect::<Vec<_>>();
-    // In hundredths of a second of one CPU.
+    // A tick is 10 ms, so ticks per second equals percent of one CPU.
     let stolen = each(|round| round.stolen_ticks as f64).iter().sum::<f64>() / seconds;
     report.figure("stolen_percent_of_a_cpu", stolen);
     for (name, times) in [("query", each(Round::query_p99_times)), ("batch", each(Round::batch_p99_times))] {
@@ -235,18 +238,18 @@ fn report_of(options: &Options, full: &Written, rate: f64, rounds: &[Round]) -> 
     report
 }
 
-/// Asks the questions in turn until `ended` or the time is over, in a thread of its own.
+/// Runs the queries in rotation on a new thread, until `ended` is set or `time` has elapsed.
 fn ask(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Asked, String> {
     std::thread::scope(|scope| {
         let asking = scope.spawn(|| ask_here(options, ended, time));
-        asking.join().expect("the asking thread panicked")
+        asking.join().expect("the query thread panicked")
     })
 }
 
 fn ask_here(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Asked, String> {
-    if options.asker_nice != 0 {
-        set_thread_nice(options.asker_nice)
-            .map_err(|error| format!("niceness {}: {error}", options.asker_nice))?;
+    if options.query_nice != 0 {
+        set_thread_nice(options.query_nice)
+            .map_err(|error| format!("failed to set nice value {}: {error}", options.query_nice))?;
     }
     let mut client = Client::new(&options.target.address);
     let mut random = Random(options.shape.seed);
@@ -257,12 +260,12 @@ fn ask_here(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Ask
     while started.elapsed() < time && !ended.load(Ordering::Relaxed) {
         for (at, name) in options.only.iter().enumerate() {
             let question = queries::question(name, &options.shape, &mut random)
-                .ok_or_else(|| format!("no question is called {name}"))?;
+                .ok_or_else(|| format!("unknown query {name}"))?;
             let Some(path) = path(&options.target, &question) else { continue };
             let mut begun = Instant::now();
-            if options.questions_per_second > 0.0 {
+            if options.queries_per_second > 0.0 {
                 begun =
-                    started + Duration::from_secs_f64(f64::from(asked_before) / options.questions_per_second);
+                    started + Duration::from_secs_f64(f64::from(asked_before) / options.queries_per_second);
                 std::thread::sleep(begun.saturating_duration_since(Instant::now()));
                 asked_before += 1;
             }
@@ -282,7 +285,7 @@ fn ask_here(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Ask
     Ok(asked)
 }
 
-/// Writes over all connections; `rate` in points a second, 0 is as fast as possible.
+/// Writes over all connections at `rate` points per second. A rate of 0 is unlimited.
 fn write(
     options: &Options,
     bodies: &mut [Vec<Moving>],

@@ -1,15 +1,15 @@
-//! Bodies that are written over and over with ever later timestamps, so that no point comes twice.
+//! Request bodies that are reused with later timestamps, so that no point is written twice.
 
 use crate::workload;
 
-/// Digits of a timestamp in nanoseconds, until the year 2286.
+/// The number of digits in a nanosecond timestamp, until the year 2286.
 const TIME_DIGITS: usize = 19;
 
-/// A body whose timestamps can be moved.
+/// A request body whose timestamps can be shifted in place.
 pub struct Moving {
     pub bytes: Vec<u8>,
     pub lines: u64,
-    /// Where the timestamps stand.
+    /// The byte offsets of the timestamps.
     times_at: Vec<u32>,
     times: Vec<i64>,
 }
@@ -28,8 +28,10 @@ impl Moving {
         Self { lines: u64::from(body.lines), bytes: body.bytes, times_at, times }
     }
 
-    /// Hosts of one step share their timestamp: its digits are made once. What this takes of a CPU, a server on the same
-    /// machine has not.
+    /// Sets each timestamp to its original value plus `offset_ns`.
+    ///
+    /// All hosts of a step share a timestamp, so it is formatted only once. This leaves more CPU time for a
+    /// server on the same machine.
     pub fn move_to(&mut self, later_by: i64) {
         let (mut made, mut digits) = (None, [b'0'; TIME_DIGITS]);
         for (at, time) in self.times_at.iter().zip(&self.times) {

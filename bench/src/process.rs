@@ -1,4 +1,4 @@
-//! What the server costs: CPU seconds, memory, bytes on disk. Read from /proc and the file system.
+//! Reads the server's CPU time, memory and disk usage from /proc and the file system.
 
 use std::path::Path;
 
@@ -7,9 +7,9 @@ pub struct Process {
     pub pid: u32,
 }
 
-/// Gives the calling thread another niceness than its process has; negative ones are for root.
+/// Sets the nice value of the calling thread. Negative values require root.
 pub fn set_thread_nice(nice: i32) -> std::io::Result<()> {
-    // SAFETY: setpriority takes no pointers; 0 is the thread that calls.
+    // SAFETY: `setpriority` takes no pointers. An id of 0 means the calling thread.
     match unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
@@ -17,7 +17,7 @@ pub fn set_thread_nice(nice: i32) -> std::io::Result<()> {
 }
 
 impl Process {
-    /// The process that listens on `address` ("host:port"), when this user may see it.
+    /// Finds the process that listens on `address` ("host:port"), if it is visible to the current user.
     pub fn listening_on(address: &str) -> Option<Self> {
         let port: u16 = address.rsplit(':').next()?.parse().ok()?;
         let wanted = format!(":{port:04X}");
@@ -43,18 +43,18 @@ impl Process {
         })
     }
 
-    /// User and system time so far, in seconds.
+    /// Returns the total user and system CPU time, in seconds.
     pub fn cpu_seconds(&self) -> f64 {
         let text = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         let after_name = text.rsplit(')').next().unwrap_or("");
         let fields: Vec<&str> = after_name.split_whitespace().collect();
         let ticks: f64 = [11, 12].iter().filter_map(|at| fields.get(*at)?.parse::<f64>().ok()).sum();
-        // SAFETY: sysconf reads a constant of the system.
+        // SAFETY: `sysconf` only reads a system constant.
         let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
         ticks / per_second
     }
 
-    /// CPU seconds of each thread, with its name, largest first.
+    /// Returns the name and CPU seconds of each thread, busiest first.
     pub fn cpu_seconds_by_thread(&self) -> Vec<(String, f64)> {
         let mut threads: Vec<(String, f64)> = std::fs::read_dir(format!("/proc/{}/task", self.pid))
             .into_iter()
@@ -71,7 +71,7 @@ impl Process {
         threads
     }
 
-    /// Memory now and at its peak, in bytes.
+    /// Returns the current and peak resident set size, in bytes.
     pub fn memory(&self) -> (u64, u64) {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let field = |name: &str| {
@@ -85,14 +85,15 @@ impl Process {
     }
 }
 
-/// What a hypervisor took from this machine's CPUs so far, in hundredths of a second.
+/// Returns the total steal time of all CPUs, in hundredths of a second.
 pub fn stolen_ticks() -> u64 {
     let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let all = text.lines().next().unwrap_or("");
     all.split_whitespace().nth(8).and_then(|ticks| ticks.parse().ok()).unwrap_or(0)
 }
 
-/// Bytes of all files below `folder`: per file the lesser of its length and what is allocated for it.
+/// Returns the total size of the files under `dir`. Each file counts as the smaller of its length and its
+/// allocated size.
 pub fn disk_bytes(folder: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     std::fs::read_dir(folder)

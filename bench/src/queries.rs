@@ -1,11 +1,11 @@
-//! The questions of the Time Series Benchmark Suite's cpu-only and devops sets, and a few of our own, in InfluxQL
-//! and, where the language has the same question, in PromQL.
+//! The queries of the Time Series Benchmark Suite's cpu-only and devops sets, plus a few others, in InfluxQL
+//! and, where an equivalent exists, in PromQL.
 
 use clap::builder::PossibleValuesParser;
 
 use crate::workload::{Random, Shape};
 
-/// All names, in the order they are run.
+/// All query names, in execution order.
 pub const NAMES: [&str; 15] = [
     "single-groupby-1-1-1",
     "single-groupby-1-8-1",
@@ -24,7 +24,7 @@ pub const NAMES: [&str; 15] = [
     "max-all-hosts",
 ];
 
-/// Reads one of the names; of another one the error tells the nearest.
+/// Returns a parser for query names that suggests the closest match for an unknown name.
 pub fn names() -> PossibleValuesParser {
     PossibleValuesParser::new(NAMES)
 }
@@ -45,14 +45,14 @@ const FIELDS: [&str; 10] = [
 const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;
 
-/// One question with its times and hosts drawn.
+/// A query with randomly chosen hosts and time range.
 pub struct Question {
     pub influxql: String,
-    /// Start, end and step in seconds with the expression; `None` where PromQL has no equal.
+    /// The start, end and step in seconds, and the expression. `None` if PromQL has no equivalent.
     pub promql: Option<(i64, i64, i64, String)>,
 }
 
-/// Draws times and hosts for the query named.
+/// Generates the named query with random hosts and time range. Returns `None` for an unknown name.
 pub fn question(name: &str, shape: &Shape, random: &mut Random) -> Option<Question> {
     let draw = Draw { shape, random };
     Some(match name {
@@ -90,12 +90,12 @@ struct Draw<'a> {
 }
 
 impl Draw<'_> {
-    /// Seconds the data covers.
+    /// Returns the time span of the data, in seconds.
     fn span(&self) -> i64 {
         i64::from(self.shape.steps) * i64::from(self.shape.interval)
     }
 
-    /// A time range of `length` seconds, or all there is.
+    /// Picks a random range of `length` seconds, or the whole span if that is shorter.
     fn range(&mut self, length: i64) -> (i64, i64) {
         let length = length.min(self.span());
         let room = (self.span() - length).max(1) as u64;
@@ -190,7 +190,8 @@ impl Draw<'_> {
         let (_, end) = self.range(12 * HOUR);
         Question {
             influxql: format!(
-                "SELECT max(usage_user) FROM cpu WHERE time >= {}s AND time < {end}s GROUP BY time(1m) LIMIT 5",
+                "SELECT max(usage_user) FROM cpu WHERE time >= {}s AND time < {end}s \
+                 GROUP BY time(1m) LIMIT 5",
                 self.shape.start
             ),
             promql: None,

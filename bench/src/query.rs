@@ -1,4 +1,4 @@
-//! `query`: each question many times over one connection, with its latency and what it costs the server.
+//! `query`: runs each query repeatedly over one connection and reports latency and server CPU time.
 
 use std::time::Instant;
 
@@ -18,16 +18,16 @@ use crate::{Dialect, Target};
 pub struct Options {
     #[command(flatten)]
     target: Target,
-    /// The load that was written: decides hosts and times.
+    /// The preloaded workload, which determines the hosts and time ranges.
     #[command(flatten)]
     shape: Shape,
-    /// Only these, by name.
+    /// Runs only the named queries.
     #[arg(long, value_delimiter = ',', value_parser = queries::names())]
     only: Vec<String>,
-    /// Times each question is asked.
+    /// How many times each query runs.
     #[arg(long, default_value_t = 30)]
     repeat: u32,
-    /// Saves the answers below this folder, one file a question, for a comparison between servers.
+    /// Saves each response to a file in this directory, for use with `compare`.
     #[arg(long)]
     save: Option<std::path::PathBuf>,
     /// Also prints one line of JSON.
@@ -41,13 +41,13 @@ pub fn run(options: &Options) -> Result<(), String> {
     let cpu = || server.as_ref().map_or(0.0, Process::cpu_seconds);
     let mut table = Table::new();
     table.load_style(presets::UTF8_BORDERS_ONLY);
-    table.set_header(["query", "p50 ms", "p99 ms", "max ms", "server CPU ms", "answer bytes"]);
+    table.set_header(["query", "p50 ms", "p99 ms", "max ms", "server CPU ms", "response bytes"]);
     let mut lines = Vec::new();
     for name in queries::NAMES {
         if !options.only.is_empty() && !options.only.iter().any(|only| only == name) {
             continue;
         }
-        // The same draws for every server, whatever else was asked before.
+        // Seed by name, so that every server gets the same queries regardless of which others ran before.
         let hash = name.bytes().fold(0u64, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
         let mut random = Random(options.shape.seed ^ hash);
         let mut latency = Histogram::<u64>::new(3).expect("three digits are valid");
@@ -57,7 +57,7 @@ pub fn run(options: &Options) -> Result<(), String> {
             let Some(path) = path(&options.target, &question) else { break };
             let begun = Instant::now();
             let answer = client.post(&path, "", b"")?;
-            // The first one opens files and fills caches.
+            // The first run is a warm-up that opens files and fills caches.
             if round > 0 {
                 let _ = latency.record(begun.elapsed().as_micros() as u64);
                 asked += 1;
@@ -100,7 +100,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// What to post for a question; `None` when the server's language cannot ask it.
+/// Returns the request path for a query, or `None` if the server's query language cannot express it.
 pub fn path(target: &Target, question: &Question) -> Option<String> {
     match target.dialect {
         Dialect::Influx => {

@@ -1,9 +1,9 @@
-//! A table for people and a JSON line for machines, from the same figures.
+//! Prints benchmark results as a table and as a line of JSON.
 
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::{Map, Value};
 
-/// Named figures in the order they are shown.
+/// Named results, in display order.
 #[derive(Default)]
 pub struct Report {
     rows: Vec<(String, Value)>,
@@ -18,7 +18,7 @@ impl Report {
         self.rows.push((name.to_owned(), Value::from(value)));
     }
 
-    /// A figure kept to four significant places.
+    /// Adds a number, rounded to four significant digits.
     pub fn figure(&mut self, name: &str, value: f64) {
         self.rows.push((name.to_owned(), Value::from(round(value))));
     }

@@ -1,10 +1,10 @@
-//! Made-up loads in line protocol: the shapes of the Time Series Benchmark Suite, from a seed.
+//! Generates seeded synthetic workloads in line protocol, modeled on the Time Series Benchmark Suite.
 //!
-//! * `cpu-only`: one measurement, 10 tags, 10 integer fields that walk between 0 and 100.
-//! * `devops`: nine measurements a host and step, 10 tags, 6 to 16 fields.
-//! * `cardinality`: one float field, every host a series of its own.
+//! * `cpu-only`: one measurement with 10 tags and 10 integer fields that random-walk between 0 and 100.
+//! * `devops`: nine measurements per host and step, with 10 tags and 5 to 28 fields.
+//! * `cardinality`: one float field, and one series per host.
 //!
-//! Points come in time order, all hosts of a step together, as agents would send them.
+//! Points are in time order, with all hosts of a step together, as agents would send them.
 
 use std::io::Write;
 
@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 
 #[derive(Args, Clone, Debug)]
 pub struct Shape {
-    /// Which load.
+    /// Type of workload.
     #[arg(long, value_enum, default_value_t = Kind::CpuOnly)]
     pub kind: Kind,
     /// Hosts (for `cardinality`: series).
@@ -24,7 +24,7 @@ pub struct Shape {
     /// Seconds between steps.
     #[arg(long, default_value_t = 10)]
     pub interval: u32,
-    /// First timestamp, seconds since 1970.
+    /// First timestamp, as a Unix time in seconds.
     #[arg(long, default_value_t = 1_451_606_400)]
     pub start: i64,
     #[arg(long, default_value_t = 123)]
@@ -70,7 +70,8 @@ const CPU_FIELDS: [&str; 10] = [
     "usage_guest_nice",
 ];
 
-/// Measurements of `devops` beside `cpu`, with the number of their fields; a field is a gauge or, when odd, a counter.
+/// The `devops` measurements other than `cpu`, with their field counts. Even-numbered fields are gauges, and
+/// odd-numbered fields are counters.
 const DEVOPS: [(&str, usize); 8] = [
     ("diskio", 7),
     ("disk", 7),
@@ -91,7 +92,7 @@ impl Shape {
         }
     }
 
-    /// The measurement and field whose count tells how many steps of all hosts arrived.
+    /// Returns a measurement and field that have exactly one value per host and step.
     pub fn counted(&self) -> (&'static str, &'static str) {
         match self.kind {
             Kind::Cardinality => ("state", "value"),
@@ -100,7 +101,7 @@ impl Shape {
     }
 }
 
-/// A small generator with a long enough period (splitmix64).
+/// A splitmix64 pseudorandom number generator.
 pub struct Random(pub u64);
 
 impl Random {
@@ -116,24 +117,25 @@ impl Random {
         self.next() % bound
     }
 
-    /// Roughly normal with variance one: twelve dice.
+    /// Approximates a standard normal value by summing twelve uniform values.
     fn normal(&mut self) -> f64 {
         let sum: f64 = (0..12).map(|_| self.next() as f64 / u64::MAX as f64).sum();
         sum - 6.0
     }
 }
 
-/// One host: the tags as text and the state of every field.
+/// A host's formatted tags and the current value of each field.
 struct Host {
     tags: String,
     fields: Vec<f64>,
 }
 
-/// The load, cut into bodies of `batch` lines.
+/// Generates the workload, split into bodies of `batch` lines.
 pub fn generate(shape: &Shape, batch: u32) -> Vec<Body> {
     let mut random = Random(shape.seed);
     let mut hosts: Vec<Host> = (0..shape.hosts).map(|host| new_host(shape, host, &mut random)).collect();
-    // A load that goes on later is of the same series, but repeats no values: a server that compresses would gain by that.
+    // A workload with a later start has the same series but different values, because repeated values would
+    // favor servers that compress them.
     random.0 ^= shape.start as u64;
     let mut bodies = Vec::new();
     let mut body = Body { bytes: Vec::new(), lines: 0, values: 0 };
@@ -169,8 +171,8 @@ fn new_host(shape: &Shape, host: u32, random: &mut Random) -> Host {
             random.below(100)
         ),
         _ => format!(
-            "hostname=host_{host},region={region},datacenter={region}{zone},rack={},os={},arch={},team={},service={},\
-             service_version={},service_environment={}",
+            "hostname=host_{host},region={region},datacenter={region}{zone},rack={},os={},arch={},team={},\
+             service={},service_version={},service_environment={}",
             random.below(100),
             pick(random, &["Ubuntu16.10", "Ubuntu16.04LTS", "Ubuntu15.10"]),
             pick(random, &["x64", "x86"]),
