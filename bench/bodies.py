@@ -13,7 +13,8 @@ import time
 import urllib.parse
 
 port, pid, hosts, bodies, rows, *times = map(int, sys.argv[1:])
-TAGS = 'region=eu-central-1,datacenter=eu-central-1a,os=Ubuntu16.10,arch=x86,team=SF,service=6,service_version=0'
+TAGS = ('region=eu-central-1,datacenter=eu-central-1a,os=Ubuntu16.10,arch=x86,'
+        'team=SF,service=6,service_version=0')
 FIELDS = ['user', 'system', 'idle', 'nice', 'iowait', 'irq', 'softirq', 'steal', 'guest', 'guest_nice']
 QUERIES = [
     "SELECT max(usage_user) FROM cpu WHERE hostname = 'host_7' AND {span} GROUP BY time(1m)",
