@@ -148,7 +148,7 @@ fn access_log(config: &Config) -> Option<LineWriter> {
         Ok(file) => Some(file),
         Err(error) => {
             let path = path.display();
-            tracing::error!(%path, %error, "failed to open the access log; logging requests to standard error");
+            tracing::error!(%path, %error, "failed to open the access log; using standard error");
             None
         }
     }

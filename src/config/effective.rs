@@ -136,7 +136,8 @@ fn secret_problems(keys: &Table) -> impl Iterator<Item = String> {
         keys.iter().filter(|(key, _)| is_secret(key)).filter_map(move |(key, value)| match value.as_str() {
             None => Some(format!("{section}.{key} must be a string in quotes")),
             Some(REDACTED) => Some(format!(
-                "{section}.{key} is redacted: set the secret, or print it with `tidemarkd config -show-secrets`"
+                "{section}.{key} is redacted: set the secret, or print it with \
+                 `tidemarkd config -show-secrets`"
             )),
             Some(_) => None,
         })

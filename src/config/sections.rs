@@ -52,8 +52,8 @@ section! { Meta { enabled: bool, dir: PathBuf, retention_autocreate: bool, } }
 
 section! { Data {
     enabled: bool, dir: PathBuf, wal_dir: PathBuf, engine: String, index_version: String, validate_keys: bool,
-    cache_max_memory_size: Size, cache_snapshot_memory_size: Size, cache_snapshot_write_cold_duration: Duration,
-    compact_full_write_cold_duration: Duration,
+    cache_max_memory_size: Size, cache_snapshot_memory_size: Size,
+    cache_snapshot_write_cold_duration: Duration, compact_full_write_cold_duration: Duration,
 } }
 
 section! {
@@ -67,9 +67,9 @@ section! {
 }
 
 section! { Coordinator {
-    write_timeout: Duration, max_concurrent_queries: u64, query_timeout: Duration, log_queries_after: Duration,
-    max_select_point: u64, max_select_series: u64, max_select_buckets: u64, termination_query_log: bool,
-    log_timedout_queries: bool,
+    write_timeout: Duration, max_concurrent_queries: u64, query_timeout: Duration,
+    log_queries_after: Duration, max_select_point: u64, max_select_series: u64, max_select_buckets: u64,
+    termination_query_log: bool, log_timedout_queries: bool,
 } }
 
 section! { Retention { enabled: bool, check_interval: Duration, } }
@@ -79,8 +79,8 @@ section! { ShardPrecreation { enabled: bool, check_interval: Duration, advance_p
 section! { Monitor { store_enabled: bool, store_database: String, store_interval: Duration, } }
 
 section! { Subscriber {
-    enabled: bool, http_timeout: Duration, insecure_skip_verify: bool, ca_certs: String, write_concurrency: u64,
-    write_buffer_size: u64,
+    enabled: bool, http_timeout: Duration, insecure_skip_verify: bool, ca_certs: String,
+    write_concurrency: u64, write_buffer_size: u64,
 } }
 
 section! { ContinuousQueries {
@@ -135,7 +135,7 @@ section! { Collectd {
 } }
 
 section! { OpenTsdb {
-    enabled: bool, bind_address: String, database: String, retention_policy: String, consistency_level: String,
-    tls_enabled: bool, certificate: PathBuf, private_key: PathBuf, log_point_errors: bool, batch_size: u64,
-    batch_pending: u64, batch_timeout: Duration,
+    enabled: bool, bind_address: String, database: String, retention_policy: String,
+    consistency_level: String, tls_enabled: bool, certificate: PathBuf, private_key: PathBuf,
+    log_point_errors: bool, batch_size: u64, batch_pending: u64, batch_timeout: Duration,
 } }

@@ -73,10 +73,11 @@ fn an_unknown_key_names_the_nearest_one() {
     // All errors are reported together. Legacy keys are not errors.
     check_error(
         &format!(
-            "{MINIMAL}lease-duration = \"1m\"\n[admin]\nenabled = true\n[subsciber]\nenabled = true\n[[JMX]]\nport = 1\n[http]\nrealms = \"x\"\n"
+            "{MINIMAL}lease-duration = \"1m\"\n[admin]\nenabled = true\n[subsciber]\nenabled = true\n\
+             [[JMX]]\nport = 1\n[http]\nrealms = \"x\"\n"
         ),
-        "unknown key JMX; unknown key data.lease-duration; unknown key http.realms, did you mean http.realm?; \
-         unknown key subsciber, did you mean subscriber?",
+        "unknown key JMX; unknown key data.lease-duration; unknown key http.realms, \
+         did you mean http.realm?; unknown key subsciber, did you mean subscriber?",
     );
 }
 
@@ -186,8 +187,10 @@ fn former_keys_are_taken_and_those_that_are_on_are_told() {
     let text = format!(
         "{MINIMAL}max-series-per-database = 1000\nwal-dir = \"w\"\nwal-fsync-delay = \"100ms\"\n\
          max-values-per-tag = 100000\nquery-log-enabled = false\n[http]\nflux-enabled = true\n\
-         [admin]\nenabled = true\nanything = 1\n[raft]\nport = 8090\n[cluster]\nshard-writer-timeout = \"5000ms\"\n\
-         [hinted-handoff]\nenabled = true\nmax-size = 1000\n[anti-entropy]\nmax-sync = 2\n[[udp]]\nudp-payload-size = 1400\n"
+         [admin]\nenabled = true\nanything = 1\n[raft]\nport = 8090\n\
+         [cluster]\nshard-writer-timeout = \"5000ms\"\n\
+         [hinted-handoff]\nenabled = true\nmax-size = 1000\n[anti-entropy]\nmax-sync = 2\n\
+         [[udp]]\nudp-payload-size = 1400\n"
     );
     assert_eq!(
         told(&text),

@@ -160,7 +160,7 @@ fn protection(section: &config::Collectd) -> Result<Protection, String> {
         // Unsigned data needs no users, and the default file may belong to another program and be unreadable.
         Err(error) => {
             if is_there {
-                tracing::warn!(%error, "failed to load the auth file; rejecting signed and encrypted collectd data");
+                tracing::warn!(%error, "bad auth file; rejecting signed and encrypted collectd data");
             }
             Ok(Protection::default())
         }

@@ -257,7 +257,7 @@ impl Above {
                 let _ = self.rejects.set(rejects);
             }
             Err(error) => {
-                tracing::warn!(%error, "failed to open the store of rejected lines; they will not be recorded")
+                tracing::warn!(%error, "failed to open the store of rejected lines; not recording them")
             }
         }
     }

@@ -124,7 +124,7 @@ pub fn restrict_meta(meta: &Path) {
             && error.kind() != io::ErrorKind::NotFound
         {
             let path = path.display();
-            tracing::warn!(%path, %error, "failed to restrict permissions; others may be able to read password hashes");
+            tracing::warn!(%path, %error, "failed to restrict permissions; password hashes may be exposed");
         }
     };
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
@@ -159,7 +159,7 @@ fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
     ))
 }
 
-/// Fails if a configured directory is a backup or lies among its shards, which a server would treat as leftovers.
+/// Fails if a configured directory is a backup or is among its shards, which a server would delete.
 /// A directory that a server already uses is exempt: there, a backup was written into the server's directory.
 fn refuse_backups(config: &Config) -> Result<(), String> {
     let (data, meta) = (&config.data.dir, &config.meta.dir);

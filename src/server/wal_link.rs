@@ -56,8 +56,8 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
         if is_empty || !(wal_ids(link).is_empty() || is_link && is_copy(link, &wal)) {
             let advice = match is_link {
                 true => format!(
-                    ". If this data directory is a copy, leave the original's WAL where it is: copy it to {}, and \
-                     remove the link {}",
+                    ". If this data directory is a copy, leave the original's WAL where it is: copy it \
+                     to {}, and remove the link {}",
                     wal.display(),
                     link.display()
                 ),
@@ -79,7 +79,7 @@ pub fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
 fn is_copy(link: &Path, wal: &Path) -> bool {
     let read = |path| fs::read(path).ok().filter(|stamp| !stamp.is_empty());
     let stamps = [link.with_file_name(DATA_STAMP), wal.join(WAL_STAMP), link.join(WAL_STAMP)].map(read);
-    // A copy that was taken while the server ran has the right stamp but lacks later writes. So the stamps
+    // A copy that was taken while the server ran has the right stamp but misses later writes. So stamps
     // decide only if a later run has used the linked WAL, which then cannot be compared.
     if matches!(stamps, [Some(data), Some(copy), Some(linked)] if data == copy && data != linked) {
         return true;
@@ -125,8 +125,8 @@ pub fn claim_wal(link: &Path) -> Result<(), String> {
         && same_inode(&owner.join("wal"), link)
     {
         return Err(format!(
-            "the WAL in {} belongs to the data directory {}: copy the WAL and set data.wal-dir to the copy. If that \
-             data directory is no longer used, remove its link {}",
+            "the WAL in {} belongs to the data directory {}: copy the WAL and set data.wal-dir to the \
+             copy. If that data directory is no longer used, remove its link {}",
             fs::canonicalize(link).map_err(describe)?.display(),
             owner.display(),
             owner.join("wal").display()
@@ -134,7 +134,7 @@ pub fn claim_wal(link: &Path) -> Result<(), String> {
     }
     // A server must start on a full disk, so that data can be dropped.
     if let Err(error) = write_stamps(&data, link) {
-        tracing::warn!(%error, "failed to stamp the WAL directory; a copy of this server may need its link reset");
+        tracing::warn!(%error, "failed to stamp the WAL directory; copies may need their link reset");
     }
     Ok(())
 }
