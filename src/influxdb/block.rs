@@ -1,16 +1,19 @@
-//! A block: up to some thousand values of one key.
+//! Decodes TSM blocks. A block holds the values of one key, usually up to 1,000.
 //!
 //! ```text
 //! u32 CRC-32 of the rest · u8 type · varint length of the times · times · values
 //! ```
-//! Times and values begin with a byte whose high half says how they are written:
+//! The timestamp and value sections each start with a byte whose high nibble selects the encoding:
 //!
 //! ```text
-//! times     0  u64 first, u64 differences      1  u64 first, packed differences     2  u64 first, varint difference, varint count
-//! integers  0  the same, folded (zigzag)       1  the same, folded                  2  the same, folded; count without the first
+//! 0  raw         u64 first · u64 deltas
+//! 1  simple8b    u64 first · packed deltas
+//! 2  run-length  u64 first · varint delta · varint count
 //! ```
-//! The low half of a time's first byte is the power of ten by which its differences are to be multiplied. Floats: float.rs;
-//! booleans: varint count, then bits from the highest on; strings: a snappy block of texts with their lengths.
+//! For timestamps, the low nibble is the power of ten that scales the deltas. Integers use the same encodings
+//! with zigzag values, and their run-length count excludes the first value. Booleans are a varint count
+//! followed by bits, most significant first. Strings are length-prefixed and Snappy-compressed. For floats,
+//! see float.rs.
 
 use tidemark_engine::model::coded::Malformed;
 use tidemark_engine::model::varint::unzigzag;
@@ -18,26 +21,26 @@ use tidemark_engine::model::{Column, ColumnData, FieldType};
 
 use super::{Result, Taker, checksum, float, simple8b};
 
-/// More values than any release writes into a block: a count beyond it is damage, and takes no memory.
+/// More values than any release writes to a block. A larger count is treated as corruption before allocating.
 const VALUES_MAX: usize = 1 << 20;
 
-/// So many times longer than its compressed form a snappy block can be.
+/// Upper bound on Snappy's compression ratio.
 const SNAPPY_RATIO_MAX: usize = 32;
 
-/// By the number that stands in TSM files.
+/// Field types, indexed by their type code in TSM files.
 pub const TYPES: [FieldType; 5] =
     [FieldType::Float, FieldType::Integer, FieldType::Boolean, FieldType::String, FieldType::Unsigned];
 
-/// The type with this number in TSM files.
+/// Returns the field type for a TSM type code.
 pub fn type_of(number: u8) -> Result<FieldType> {
-    TYPES.get(usize::from(number)).copied().ok_or(Malformed("unknown type of values"))
+    TYPES.get(usize::from(number)).copied().ok_or(Malformed("unknown value type"))
 }
 
-/// A block whose checksum holds, taken apart.
+/// A block with a verified checksum, split into its sections.
 #[derive(Debug, Clone, Copy)]
 pub struct Block<'a> {
     pub field_type: FieldType,
-    /// Fields that were written together mostly have the same bytes here.
+    /// Encoded timestamps. Fields that were written together usually have identical bytes here.
     pub times: &'a [u8],
     pub values: &'a [u8],
 }
@@ -47,15 +50,16 @@ impl<'a> Block<'a> {
         let mut bytes = Taker(bytes);
         let known = bytes.u32()?;
         if checksum::of(bytes.0) != known {
-            return Err(Malformed("block: checksum"));
+            return Err(Malformed("block checksum mismatch"));
         }
         let field_type = type_of(bytes.u8()?)?;
-        let length = usize::try_from(bytes.varint()?).map_err(|_| Malformed("block: length of its times"))?;
+        let length =
+            usize::try_from(bytes.varint()?).map_err(|_| Malformed("invalid timestamp section length"))?;
         Ok(Self { field_type, times: bytes.bytes(length)?, values: bytes.0 })
     }
 }
 
-/// Takes blocks apart into columns; its buffers serve again.
+/// Decodes blocks into columns, reusing its buffers.
 #[derive(Debug, Default)]
 pub struct Decoder {
     padded: Vec<u8>,
@@ -63,7 +67,8 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Appends the times of a block, which ascend.
+    /// Decodes a timestamp section and appends it to `out`. Fails unless the timestamps are strictly
+    /// ascending.
     pub fn times(&self, bytes: &[u8], out: &mut Vec<i64>) -> Result<()> {
         let (mut bytes, start) = (Taker(bytes), out.len());
         let head = bytes.u8()?;
@@ -90,17 +95,17 @@ impl Decoder {
                 let count = count(bytes.varint()?)?;
                 out.extend((0..count).map(|at| first.wrapping_add(difference.wrapping_mul(at)) as i64));
             }
-            _ => return Err(Malformed("times: unknown encoding")),
+            _ => return Err(Malformed("unknown timestamp encoding")),
         }
         match out[start..].windows(2).all(|pair| pair[0] < pair[1]) {
             true => Ok(()),
-            false => Err(Malformed("times that do not ascend")),
+            false => Err(Malformed("timestamps are not ascending")),
         }
     }
 
-    /// Appends the values of a block to a column of its type.
+    /// Decodes a value section and appends it to `out`, which must have the block's type.
     pub fn values(&mut self, bytes: &[u8], out: &mut ColumnData) -> Result<()> {
-        let (head, rest) = bytes.split_first().ok_or(Malformed("a block without values"))?;
+        let (head, rest) = bytes.split_first().ok_or(Malformed("block has no values"))?;
         match (out, head >> 4) {
             (ColumnData::Float(values), 1) => float::decode(rest, &mut self.padded, values),
             (ColumnData::Integer(values), encoding) => integers(encoding, rest, |value| values.push(value)),
@@ -111,7 +116,7 @@ impl Decoder {
                 let mut rest = Taker(rest);
                 let count = count(rest.varint()?)? as usize;
                 if rest.0.len() < count.div_ceil(8) {
-                    return Err(Malformed("booleans that end too early"));
+                    return Err(Malformed("truncated boolean block"));
                 }
                 values.extend((0..count).map(|at| rest.0[at / 8] >> (7 - at % 8) & 1 == 1));
                 Ok(())
@@ -125,41 +130,41 @@ impl Decoder {
                 }
                 Ok(())
             }
-            _ => Err(Malformed("values: unknown encoding")),
+            _ => Err(Malformed("unknown value encoding")),
         }
     }
 
-    /// Times and values of a block of this type, in columns of their own.
+    /// Decodes a block into new timestamp and value columns.
     pub fn whole(&mut self, block: &Block<'_>) -> Result<(Vec<i64>, ColumnData)> {
         let (mut times, mut values) = (Vec::new(), Column::empty(block.field_type).data);
         self.times(block.times, &mut times)?;
         self.values(block.values, &mut values)?;
         match values.len() == times.len() {
             true => Ok((times, values)),
-            false => Err(Malformed("not as many times as values")),
+            false => Err(Malformed("timestamp and value counts differ")),
         }
     }
 }
 
-/// Decompresses over `out`. A block that claims more than it can hold is damage.
+/// Decompresses Snappy data into `out`, replacing its contents. Rejects an implausible decompressed length.
 pub(super) fn unsnap(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let bad = |_| Malformed("snappy");
+    let bad = |_| Malformed("invalid Snappy data");
     let length = snap::raw::decompress_len(bytes).map_err(bad)?;
     if length > SNAPPY_RATIO_MAX * (bytes.len() + 2) {
-        return Err(Malformed("snappy: length"));
+        return Err(Malformed("invalid Snappy length"));
     }
     out.resize(length, 0);
     snap::raw::Decoder::new().decompress(bytes, out).map(drop).map_err(bad)
 }
 
 fn count(number: u64) -> Result<u64> {
-    if number <= VALUES_MAX as u64 { Ok(number) } else { Err(Malformed("more values than a block can have")) }
+    if number <= VALUES_MAX as u64 { Ok(number) } else { Err(Malformed("block value count is too large")) }
 }
 
 fn plain(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
     let (words, rest) = bytes.as_chunks::<8>();
     words.iter().for_each(|word| each(u64::from_be_bytes(*word)));
-    if rest.is_empty() { Ok(()) } else { Err(Malformed("numbers: half a word")) }
+    if rest.is_empty() { Ok(()) } else { Err(Malformed("raw block length is not a multiple of 8")) }
 }
 
 fn integers(encoding: u8, bytes: &[u8], mut each: impl FnMut(i64)) -> Result<()> {
@@ -182,6 +187,6 @@ fn integers(encoding: u8, bytes: &[u8], mut each: impl FnMut(i64)) -> Result<()>
             (0..count).for_each(|_| add(difference));
             Ok(())
         }
-        _ => Err(Malformed("integers: unknown encoding")),
+        _ => Err(Malformed("unknown integer encoding")),
     }
 }

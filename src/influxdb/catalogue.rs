@@ -1,5 +1,5 @@
-//! `meta.db`: one protobuf message without a header. Everything single is required: a server does not start where a zero is
-//! missing.
+//! InfluxDB's `meta.db`: a single protobuf message without a header. All non-repeated fields are `required`,
+//! because influxd fails to start if a zero value is omitted.
 
 use prost::Message;
 use tidemark_engine::model::coded::Malformed;
@@ -42,10 +42,10 @@ pub struct Database {
 pub struct Policy {
     #[prost(string, required, tag = "1")]
     pub name: String,
-    /// ns; 0 is for ever.
+    /// In nanoseconds; 0 means infinite.
     #[prost(int64, required, tag = "2")]
     pub duration: i64,
-    /// ns.
+    /// In nanoseconds.
     #[prost(int64, required, tag = "3")]
     pub group_duration: i64,
     #[prost(uint32, required, tag = "4")]
@@ -60,13 +60,13 @@ pub struct Policy {
 pub struct Group {
     #[prost(uint64, required, tag = "1")]
     pub id: u64,
-    /// ns.
+    /// Inclusive, in Unix nanoseconds.
     #[prost(int64, required, tag = "2")]
     pub start: i64,
-    /// ns; outside.
+    /// Exclusive, in Unix nanoseconds.
     #[prost(int64, required, tag = "3")]
     pub end: i64,
-    /// ns; 0: it lives.
+    /// In Unix nanoseconds, or 0 if the group is not deleted.
     #[prost(int64, required, tag = "4")]
     pub deleted_at: i64,
     #[prost(message, repeated, tag = "5")]
@@ -94,7 +94,7 @@ pub struct Subscription {
 pub struct ContinuousQuery {
     #[prost(string, required, tag = "1")]
     pub name: String,
-    /// The whole statement.
+    /// The full `CREATE CONTINUOUS QUERY` statement.
     #[prost(string, required, tag = "2")]
     pub query: String,
 }
@@ -103,7 +103,7 @@ pub struct ContinuousQuery {
 pub struct User {
     #[prost(string, required, tag = "1")]
     pub name: String,
-    /// bcrypt.
+    /// A bcrypt hash.
     #[prost(string, required, tag = "2")]
     pub hash: String,
     #[prost(bool, required, tag = "3")]
@@ -121,7 +121,7 @@ pub struct Privilege {
     pub privilege: i32,
 }
 
-/// As a portable backup has it.
+/// The wrapper around the metadata in a portable backup.
 #[derive(Clone, PartialEq, Message)]
 pub struct PortableCatalogue {
     #[prost(bytes = "vec", required, tag = "1")]
@@ -132,30 +132,31 @@ pub struct PortableCatalogue {
 
 impl PortableCatalogue {
     pub fn read(bytes: &[u8]) -> Result<Catalogue> {
-        let outer = Self::decode(bytes).map_err(|_| Malformed("no catalogue of a portable backup"))?;
+        let outer = Self::decode(bytes).map_err(|_| Malformed("invalid portable backup metadata"))?;
         Catalogue::read(&outer.data)
     }
 }
 
-/// How the catalogue of a legacy backup begins; its length follows, then itself, then what the node is called.
+/// Magic number of a legacy backup's metadata file. It is followed by the length, the metadata, and the node
+/// information.
 const LEGACY: u64 = 0x5959_0101;
 
 pub fn legacy_catalogue(bytes: &[u8]) -> Result<Catalogue> {
     let mut bytes = Taker(bytes);
     if bytes.u64()? != LEGACY {
-        return Err(Malformed("no catalogue of a backup"));
+        return Err(Malformed("invalid legacy backup metadata"));
     }
-    let length = usize::try_from(bytes.u64()?).map_err(|_| Malformed("length of the catalogue"))?;
+    let length = usize::try_from(bytes.u64()?).map_err(|_| Malformed("invalid metadata length"))?;
     Catalogue::read(bytes.bytes(length)?)
 }
 
 impl Catalogue {
     pub fn read(bytes: &[u8]) -> Result<Self> {
-        // A server that never had a database writes some numbers at least.
+        // Even a server without databases writes the required fields.
         if bytes.is_empty() {
-            return Err(Malformed("an empty catalogue"));
+            return Err(Malformed("metadata is empty"));
         }
-        Self::decode(bytes).map_err(|_| Malformed("no catalogue of InfluxDB"))
+        Self::decode(bytes).map_err(|_| Malformed("invalid InfluxDB metadata"))
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {

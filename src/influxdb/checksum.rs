@@ -1,10 +1,10 @@
-//! CRC-32 as gzip has it, of a block. Blocks of very many series have some thirty bytes: to them the library's own way, which is made
-//! for long ones, takes longer than all else that is done with them.
+//! CRC-32 (IEEE) of TSM blocks. At high cardinality a block has only about 30 bytes, and the overhead of the
+//! library's implementation would dominate the cost of processing it.
 
-/// Shorter bytes than these go through the tables.
+/// Inputs shorter than this use the lookup tables.
 const SHORT: usize = 64;
 
-/// By position in eight bytes, the first in the last table: what a byte there makes of the checksum.
+/// Slicing-by-8 tables. The last table applies to the first byte of each 8-byte word.
 static TABLES: [[u32; 256]; 8] = tables();
 
 const fn tables() -> [[u32; 256]; 8] {

@@ -1,4 +1,4 @@
-//! Columns to blocks, in the forms that block.rs draws.
+//! Encodes columns as TSM blocks, in the format specified in block.rs.
 
 use std::ops::Range;
 
@@ -8,10 +8,10 @@ use tidemark_engine::model::{ColumnData, FieldType};
 use super::block::TYPES;
 use super::{checksum, float, simple8b};
 
-/// The greatest power of ten that times are divided by: their field has four bits, InfluxDB uses no more than these.
+/// The largest power of ten that InfluxDB uses to scale timestamp deltas.
 const POWER_MAX: u8 = 12;
 
-/// Appends a block of the values in `range`, which have as many times; there is at least one.
+/// Encodes `range` of `times` and `values` as a block and appends it to `out`. The range must not be empty.
 pub fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
@@ -25,7 +25,7 @@ pub fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>, out: &
     out[start..start + 4].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// The number that stands for a type in TSM files.
+/// Returns the TSM type code of a field type.
 pub fn type_number(field_type: FieldType) -> u8 {
     TYPES.iter().position(|known| *known == field_type).unwrap_or_default() as u8
 }
@@ -85,7 +85,7 @@ fn put_values(values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
             let start = out.len();
             out.resize(start + snap::raw::max_compress_len(texts.len()), 0);
             let written = snap::raw::Encoder::new().compress(&texts, &mut out[start..]);
-            out.truncate(start + written.expect("BUG: texts of a block that snappy cannot take"));
+            out.truncate(start + written.expect("BUG: string block is too large for Snappy"));
         }
     }
 }

@@ -1,11 +1,13 @@
-//! Floats as a stream of bits, the highest of each byte first: 64 bits of the first one, then of each
+//! Gorilla float compression. Bits are stored most significant first. The first value takes 64 bits, and each
+//! later value is one of:
 //!
 //! ```text
-//! 0                              the one before again
-//! 10 bits                        their XOR, in the window that holds
-//! 11 lead:5 width:6 bits         the same, in a new window; width 0 is 64
+//! 0                              same as the previous value
+//! 10 bits                        XOR with the previous value, in the current window
+//! 11 lead:5 width:6 bits         XOR with the previous value, in a new window; width 0 means 64
 //! ```
-//! A window is `width` bits below `lead` zeros. The end is a NaN that no server stores; zeros fill the last byte.
+//! A window is the `width` bits after `lead` leading zeros. A sentinel NaN ends the stream, and the last byte
+//! is padded with zeros.
 
 use tidemark_engine::model::coded::Malformed;
 
@@ -13,10 +15,10 @@ use super::Result;
 
 const END: u64 = 0x7ff8_0000_0000_0001;
 
-/// A number takes 77 bits at most: so far may be read behind the last one, and a word more.
+/// Covers reading one value (at most 77 bits) plus one word past the end of the input.
 const PADDING: usize = 24;
 
-/// Appends the floats. `padded` is a buffer.
+/// Decodes floats and appends them to `out`. `padded` is a scratch buffer.
 pub fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<()> {
     padded.clear();
     padded.extend_from_slice(bytes);
@@ -26,7 +28,7 @@ pub fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<
     let (mut width, mut shift) = (0, 0);
     loop {
         if bits.at > end {
-            return Err(Malformed("floats without an end"));
+            return Err(Malformed("float block has no end marker"));
         }
         if value == END {
             return Ok(());
@@ -46,7 +48,7 @@ pub fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<
                 0 => 64,
                 width => width as u32,
             };
-            shift = 64u32.checked_sub(lead + width).ok_or(Malformed("floats: width"))?;
+            shift = 64u32.checked_sub(lead + width).ok_or(Malformed("invalid float window width"))?;
         }
         value ^= bits.take(width) << shift;
     }
@@ -65,7 +67,8 @@ impl Bits<'_> {
         bits
     }
 
-    /// The next bits, 64 at most. Who asks has seen that they begin within the bytes before the padding.
+    /// Returns the next `count` bits (at most 64) without consuming them. The caller ensures that they start
+    /// before the padding.
     #[inline(always)]
     fn peek(&self, count: u32) -> u64 {
         let (byte, shift) = (self.at / 8, self.at % 8);
@@ -78,7 +81,7 @@ impl Bits<'_> {
     }
 }
 
-/// Appends the bits of these floats.
+/// Encodes floats and appends them to `out`.
 pub fn encode(values: &[f64], out: &mut Vec<u8>) {
     let mut bits = BitWriter { out, word: 0, free: 64 };
     let (mut before, mut window) = (None, None);
@@ -113,13 +116,13 @@ pub fn encode(values: &[f64], out: &mut Vec<u8>) {
 
 struct BitWriter<'a> {
     out: &'a mut Vec<u8>,
-    /// The bits not written yet stand at its top.
+    /// Pending bits, aligned to the most significant end.
     word: u64,
     free: u32,
 }
 
 impl BitWriter<'_> {
-    /// Appends the lowest `count` bits, of which none above them is set.
+    /// Appends the lowest `count` bits. All higher bits must be zero.
     fn put(&mut self, bits: u64, count: u32) {
         if count < self.free {
             self.free -= count;
@@ -146,12 +149,13 @@ mod tests {
     proptest! {
         #[test]
         fn floats_come_back_bit_by_bit(values in prop::collection::vec(
-            prop_oneof![Just(0.0), Just(-0.0), Just(1.5), (-100..100i32).prop_map(f64::from), any::<f64>()], 0..300,
+            prop_oneof![Just(0.0), Just(-0.0), Just(1.5), (-100..100i32).prop_map(f64::from), any::<f64>()],
+            0..300,
         )) {
             let values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
             let (mut bytes, mut back) = (Vec::new(), Vec::new());
             encode(&values, &mut bytes);
-            decode(&bytes, &mut Vec::new(), &mut back).expect("it has an end");
+            decode(&bytes, &mut Vec::new(), &mut back).expect("decode");
             let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
             prop_assert_eq!(bits(&back), bits(&values));
         }

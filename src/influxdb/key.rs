@@ -1,27 +1,27 @@
-//! Keys of values: `measurement,tag=value#!~#field`. The series stands there as it was sent, tags in order; the field is not
-//! escaped.
+//! TSM keys: `measurement,tag=value#!~#field`. The series key retains the client's escaping, with sorted
+//! tags. The field name is not escaped.
 
 use memchr::memchr_iter;
 
 const SEPARATOR: &[u8] = b"#!~#";
 
-/// Where the separator stands; the first character of it is rare elsewhere.
+/// Returns the offset of the first separator. Scans for `#`, which is rare elsewhere in a key.
 fn separator(key: &[u8]) -> Option<usize> {
     memchr_iter(SEPARATOR[0], key).find(|at| key[*at..].starts_with(SEPARATOR))
 }
 
-/// The series and the field. `None`: it is no key.
+/// Splits a key into series and field. Returns `None` if it has no separator.
 pub fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
     let at = separator(key)?;
     Some((&key[..at], &key[at + SEPARATOR.len()..]))
 }
 
-/// Whether a tag or a field has the separator in it: nobody can say which.
+/// Returns whether the separator occurs more than once, which makes the split ambiguous.
 pub fn is_ambiguous(key: &[u8]) -> bool {
     split(key).is_some_and(|(_, field)| separator(field).is_some())
 }
 
-/// Writes a key over `out`.
+/// Builds a key in `out`, replacing its contents.
 pub fn join_into(series: &[u8], field: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(series);

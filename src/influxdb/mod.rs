@@ -1,15 +1,15 @@
-//! What a server of InfluxDB 1.x keeps on its disk: bytes to values, and values to such bytes. What is read is never changed.
+//! Readers and writers for the on-disk formats of InfluxDB 1.x. The readers never modify their input.
 //!
 //! ```text
-//! meta/meta.db                                catalogue.rs  databases, policies, groups of shards, users
-//! data/<database>/<policy>/<shard>/*.tsm      tsm_file.rs   blocks of values (block.rs), an index of their keys
-//!                                 *.tombstone tombstone.rs  what is deleted of the TSM file of the same name
-//! wal/<database>/<policy>/<shard>/_*.wal      wal.rs        what came since, and deletes of that
+//! meta/meta.db                                 databases, retention policies, shard groups and users
+//! data/<database>/<policy>/<shard>/*.tsm       blocks of values and an index of their keys
+//!                                 *.tombstone  deletes that apply to the TSM file of the same name
+//! wal/<database>/<policy>/<shard>/_*.wal       writes and deletes since the last snapshot
 //! ```
-//! All else there (`fields.idx`, `_series`, `index`) says again what the keys say, and a server makes it anew.
+//! The other files (`fields.idx`, `_series`, `index`) are derived from the keys, and influxd rebuilds them.
 //!
-//! A value is known by a key, `series#!~#field`, and its time. Of equal ones the later file holds, and the WAL over all files.
-//! Numbers are big endian.
+//! A value is identified by its key, `series#!~#field`, and its timestamp. Among duplicates, a later file
+//! wins, and the WAL wins over all files. Numbers are big-endian.
 
 pub mod block;
 pub mod catalogue;
@@ -34,7 +34,7 @@ use tidemark_engine::model::varint::take_varint;
 
 type Result<T, E = Malformed> = std::result::Result<T, E>;
 
-/// A place that cannot be read.
+/// An unreadable location in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
     pub path: PathBuf,
@@ -48,18 +48,18 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Takes numbers and stretches off the front of bytes.
+/// Reads numbers and slices from the front of a byte slice.
 struct Taker<'a>(&'a [u8]);
 
 impl<'a> Taker<'a> {
     fn bytes(&mut self, length: usize) -> Result<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(length).ok_or(Malformed("it ends too early"))?;
+        let (head, rest) = self.0.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
         self.0 = rest;
         Ok(head)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (head, rest) = self.0.split_first_chunk().ok_or(Malformed("it ends too early"))?;
+        let (head, rest) = self.0.split_first_chunk().ok_or(Malformed("unexpected end of data"))?;
         self.0 = rest;
         Ok(*head)
     }
@@ -85,7 +85,7 @@ impl<'a> Taker<'a> {
     }
 
     fn varint(&mut self) -> Result<u64> {
-        take_varint(&mut self.0).ok_or(Malformed("a number without an end"))
+        take_varint(&mut self.0).ok_or(Malformed("invalid varint"))
     }
 
     fn is_empty(&self) -> bool {

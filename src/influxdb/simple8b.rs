@@ -1,11 +1,11 @@
-//! Small numbers packed into words of 64 bits. The top four bits of a word say how many numbers follow and how wide they are;
-//! the first number stands in the lowest bits. A word is always full.
+//! Simple8b integer packing. The top four bits of each 64-bit word select the number and width of its values.
+//! The first value is in the lowest bits, and words are always full.
 
 use tidemark_engine::model::coded::Malformed;
 
 use super::Result;
 
-/// Numbers in a word and bits of each, by the top four bits. Without bits every number is 1.
+/// Value count and bit width for each selector. Width 0 encodes a run of ones.
 const PACKINGS: [(usize, u32); 16] = [
     (240, 0),
     (120, 0),
@@ -25,12 +25,12 @@ const PACKINGS: [(usize, u32); 16] = [
     (1, 60),
 ];
 
-/// Gives every number to `each`.
+/// Calls `each` with every decoded number.
 #[inline]
 pub fn decode(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
     let (words, rest) = bytes.as_chunks::<8>();
     if !rest.is_empty() {
-        return Err(Malformed("packed numbers: half a word"));
+        return Err(Malformed("simple8b data length is not a multiple of 8"));
     }
     for word in words {
         let word = u64::from_be_bytes(*word);
@@ -63,7 +63,7 @@ fn unpack<const COUNT: u32, const BITS: u32>(word: u64, each: &mut impl FnMut(u6
     }
 }
 
-/// Appends the numbers packed; false, and nothing is appended, when one is too large.
+/// Packs the numbers and appends them to `out`. Returns false and appends nothing if one exceeds 60 bits.
 pub fn encode(mut numbers: &[u64], out: &mut Vec<u8>) -> bool {
     if numbers.iter().any(|&number| number >= 1 << 60) {
         return false;
@@ -75,7 +75,7 @@ pub fn encode(mut numbers: &[u64], out: &mut Vec<u8>) -> bool {
                 bits => head.iter().all(|&number| number < 1 << bits),
             })
         };
-        // The last packing takes any single number.
+        // The last packing fits any single number.
         let selector = PACKINGS.iter().position(fits).unwrap_or(PACKINGS.len() - 1);
         let (count, bits) = PACKINGS[selector];
         let (head, rest) = numbers.split_at(count);

@@ -1,4 +1,4 @@
-//! Files made by our own writer, read back; and damaged in every byte.
+//! Round-trip and corruption tests for InfluxDB's file formats.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -14,7 +14,7 @@ use super::tsm_writer::TsmWriter;
 use super::wal::{Cache, SegmentEnd};
 use super::{encode, key, tombstone, wal};
 
-/// A column of each type from the same numbers.
+/// Builds a column of each type from the same numbers.
 fn columns(numbers: &[i64]) -> [ColumnData; 5] {
     let mut texts = StringColumn::default();
     numbers.iter().for_each(|number| texts.push(&number.to_be_bytes()[(*number as usize) % 8..]));
@@ -37,7 +37,8 @@ proptest! {
     #[test]
     fn blocks_of_every_type_and_encoding_come_back(
         differences in prop::collection::vec(prop_oneof![
-            4 => Just(10_000_000_000i64), 2 => (1..100i64).prop_map(|n| n * 1000), 1 => 1..1i64 << 40, 1 => 1..1i64 << 61,
+            4 => Just(10_000_000_000i64), 2 => (1..100i64).prop_map(|n| n * 1000),
+            1 => 1..1i64 << 40, 1 => 1..1i64 << 61,
         ], 1..8),
         numbers in prop::collection::vec(prop_oneof![3 => Just(7i64), 2 => -9..9i64, 1 => any::<i64>()], 9),
     ) {
@@ -50,14 +51,17 @@ proptest! {
             .collect();
         for values in columns(&numbers[..times.len()]) {
             let bytes = block(&times, &values);
-            let opened = Block::open(&bytes).expect("its checksum holds");
+            let opened = Block::open(&bytes).expect("valid checksum");
             prop_assert_eq!(opened.field_type, values.field_type());
             prop_assert_eq!(Decoder::default().whole(&opened), Ok((times.clone(), values)));
         }
     }
 
     #[test]
-    fn any_bytes_behind_a_checksum_are_read_or_refused(kind in 0..5u8, bytes in prop::collection::vec(any::<u8>(), 1..80)) {
+    fn any_bytes_behind_a_checksum_are_read_or_refused(
+        kind in 0..5u8,
+        bytes in prop::collection::vec(any::<u8>(), 1..80),
+    ) {
         let field_type = super::block::type_of(kind).expect("a type");
         let mut decoder = Decoder::default();
         let _ = decoder.times(&bytes, &mut Vec::new());
@@ -77,7 +81,7 @@ fn a_flipped_bit_of_a_block_is_noticed() {
     }
 }
 
-/// All values of a file by key.
+/// Reads all values of a file, by key.
 fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, super::Damage> {
     let (file, mut window, mut decoder) = (TsmFile::open(path)?, Window::default(), Decoder::default());
     let (mut keys, mut all) = (file.keys(), BTreeMap::new());
@@ -113,14 +117,14 @@ fn a_file_comes_back_key_by_key_and_damage_in_it_is_an_error() {
     }
     writer.finish().unwrap();
     assert_eq!(read_file(&path).unwrap(), wanted);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "the index is in the file");
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "the temporary index file was not removed");
 
     let bytes = fs::read(&path).unwrap();
     for at in (0..bytes.len()).step_by(97).chain(bytes.len() - 8..bytes.len()) {
         let mut changed = bytes.clone();
         changed[at] ^= 16;
         fs::write(&path, &changed).unwrap();
-        // Keys and times have no checksum of their own: what changes them gives other keys, at most.
+        // The index has no checksum, so corruption there may go undetected.
         assert!(
             read_file(&path).is_err() || read_file(&path).unwrap() != wanted || at > bytes.len() / 2,
             "byte {at}"
@@ -135,7 +139,7 @@ fn entry(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind][..], &(body.len() as u32).to_be_bytes(), &body].concat()
 }
 
-/// A write of one value.
+/// Encodes a WAL entry that writes one value.
 fn write(key: &str, time: i64, value: &Value) -> Vec<u8> {
     let (number, bytes) = match value {
         Value::Float(value) => (1, value.to_be_bytes().to_vec()),
@@ -207,12 +211,14 @@ fn tombstones_of_every_release_are_read() {
     assert!(tombstone::read(b"").unwrap().all.is_empty());
 }
 
-/// Every value of the folders in `TIDEMARK_INFLUXDB_SETS`: `NAME/influxdb` with `data` and `wal` as a server left them, and
-/// `NAME.values.gz` with lines `series field=value time` under headers `# ["database","policy",shard]`.
+/// Checks every value of the data sets in `TIDEMARK_INFLUXDB_SETS`. A set consists of `NAME/influxdb`, with
+/// influxd's `data` and `wal` directories, and `NAME.values.gz`, with `series field=value time` lines under
+/// `# ["database","policy",shard]` headers.
 #[test]
-#[ignore = "needs folders of a server of InfluxDB"]
+#[ignore = "needs InfluxDB data directories"]
 fn the_files_of_a_real_server_have_the_values_they_should() {
-    let sets = std::env::var_os("TIDEMARK_INFLUXDB_SETS").expect("TIDEMARK_INFLUXDB_SETS names a folder");
+    let sets =
+        std::env::var_os("TIDEMARK_INFLUXDB_SETS").expect("TIDEMARK_INFLUXDB_SETS must name a directory");
     let mut compared = 0;
     for entry in fs::read_dir(&sets).unwrap().flatten() {
         let root = entry.path().join("influxdb");
@@ -228,7 +234,7 @@ fn the_files_of_a_real_server_have_the_values_they_should() {
                 serde_json::from_str(&format!("[{head}")).unwrap();
             let place = format!("{database}/{policy}/{shard}");
             let found = shard_lines(&root.join("data").join(&place), &root.join("wal").join(&place));
-            // A text with a line feed takes several.
+            // A string that contains newlines spans several lines.
             let found = sorted(found.iter().flat_map(|line| line.split('\n')));
             let wanted = sorted(lines.trim_end_matches('\n').split('\n'));
             assert_eq!(found, wanted, "{place} of {}", root.display());
@@ -238,7 +244,7 @@ fn the_files_of_a_real_server_have_the_values_they_should() {
     assert!(compared > 0, "nothing was compared");
 }
 
-/// Lines in order, with floats written in one way.
+/// Sorts lines and normalizes their float formatting.
 fn sorted<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
     let same = |line: &str| {
         let (rest, time) = line.rsplit_once(' ')?;

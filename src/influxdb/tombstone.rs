@@ -1,7 +1,7 @@
-//! What is deleted of the TSM file that has the same name: spans of time by key, both ends inside.
+//! Reads tombstone files, which list inclusive time ranges deleted from the TSM file of the same name.
 //!
 //! ```text
-//! no header    one key a line, all of its time
+//! no header    one key per line, deleted for all time
 //! 0000 1502    records: u32 length · key · i64 from · i64 to
 //! 0000 1503    records, in a gzip member
 //! 0000 1504    records, in one gzip member or several
@@ -18,7 +18,7 @@ const RECORDS: u32 = 0x1502;
 const ZIPPED: u32 = 0x1503;
 const ZIPPED_PARTS: u32 = 0x1504;
 
-/// A key's values from `from` to `to` are gone.
+/// Deletes a key's values in `from..=to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tombstone {
     pub key: Vec<u8>,
@@ -30,7 +30,8 @@ pub struct Tombstone {
 #[derive(Debug, Default)]
 pub struct Tombstones {
     pub all: Vec<Tombstone>,
-    /// Servers from 1.4 on do not understand this form: they may have shown the values again.
+    /// Whether the file has the v2 format. InfluxDB 1.4 and later misread it, and may return the deleted
+    /// values.
     pub is_misread: bool,
 }
 
@@ -42,7 +43,7 @@ pub fn read(bytes: &[u8]) -> Result<Tombstones> {
             let mut unzipped = Vec::new();
             MultiGzDecoder::new(rest.0)
                 .read_to_end(&mut unzipped)
-                .map_err(|_| Malformed("tombstones: gzip"))?;
+                .map_err(|_| Malformed("invalid gzip data in tombstone file"))?;
             Ok(Tombstones { all: records(&unzipped)?, is_misread: false })
         }
         _ => {

@@ -1,8 +1,10 @@
-//! Reads a TSM file: the keys piece by piece, since an index may be larger than memory, and blocks as they are asked for.
+//! Reads an InfluxDB TSM file. The index is streamed because it may not fit in memory, and blocks are read on
+//! demand.
 //!
 //! ```text
 //! 16D116D1 01 · block · block … · index · u64 offset of the index
-//! index  by key, ascending: u16 length · key · u8 type · u16 count · count × { i64 first · i64 last · u64 offset · u32 size }
+//! index  by key, ascending: u16 length · key · u8 type · u16 count
+//!        · count × { i64 first · i64 last · u64 offset · u32 size }
 //! ```
 
 use std::fs::File;
@@ -20,10 +22,10 @@ pub const MAGIC: [u8; 5] = [0x16, 0xd1, 0x16, 0xd1, 1];
 const TAIL_BYTES: u64 = 8;
 const ENTRY_BYTES: usize = 28;
 
-/// Read at once. Blocks of neighbouring keys stand together, and are asked for in their order.
+/// Read-ahead size. Blocks of adjacent keys are contiguous and are read in order.
 const READ_BYTES: usize = 256 << 10;
 
-/// An open file.
+/// An open TSM file.
 #[derive(Debug)]
 pub struct TsmFile {
     file: File,
@@ -32,7 +34,7 @@ pub struct TsmFile {
     index_end: u64,
 }
 
-/// Where a block stands, and what times it has.
+/// The location and time range of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockEntry {
     pub min_time: i64,
@@ -51,11 +53,11 @@ impl TsmFile {
         let index_end = length.saturating_sub(TAIL_BYTES);
         let read = file.read_exact_at(&mut head, 0).and_then(|()| file.read_exact_at(&mut tail, index_end));
         if read.is_err() || head != MAGIC {
-            return Err(told(0, "no TSM file".to_owned()));
+            return Err(told(0, "not a TSM file".to_owned()));
         }
         let index_at = u64::from_be_bytes(tail);
         if index_at < MAGIC.len() as u64 || index_at > index_end {
-            return Err(told(index_end, "the place of the index".to_owned()));
+            return Err(told(index_end, "invalid index offset".to_owned()));
         }
         Ok(Self { file, path: path.to_owned(), index_at, index_end })
     }
@@ -64,12 +66,12 @@ impl TsmFile {
         &self.path
     }
 
-    /// Bytes of the blocks.
+    /// Returns the total size of the blocks.
     pub fn block_bytes(&self) -> u64 {
         self.index_at - MAGIC.len() as u64
     }
 
-    /// A walk over the keys.
+    /// Returns a cursor over the keys.
     pub fn keys(&self) -> Keys<'_> {
         Keys {
             index: Index { file: self, buffer: Vec::new(), at: 0, read_to: self.index_at },
@@ -88,7 +90,7 @@ impl TsmFile {
     }
 }
 
-/// A key after the other, each with its blocks in the order of their times.
+/// A cursor over a file's keys. Each key's blocks are in time order.
 pub struct Keys<'f> {
     index: Index<'f>,
     pub key: Vec<u8>,
@@ -97,7 +99,7 @@ pub struct Keys<'f> {
 }
 
 impl Keys<'_> {
-    /// Goes to the next key; false at the end.
+    /// Advances to the next key. Returns false at the end.
     pub fn next(&mut self) -> Result<bool, Damage> {
         let (file, place) = (self.index.file, self.index.place());
         if place == file.index_end {
@@ -107,14 +109,14 @@ impl Keys<'_> {
         let length = usize::from(Taker(self.index.peek(2)?).u16().map_err(malformed)?);
         let mut head = Taker(&self.index.peek(2 + length + 3)?[2..]);
         let key = head.bytes(length).map_err(malformed)?;
-        // Ascending keys are what whoever reads several files at once relies on.
+        // Merging several files depends on ascending keys.
         let is_in_order = self.key.is_empty() || self.key.as_slice() < key;
         self.key.clear();
         self.key.extend_from_slice(key);
         self.field_type = head.u8().and_then(block::type_of).map_err(malformed)?;
         let count = usize::from(head.u16().map_err(malformed)?);
         if !is_in_order || count == 0 {
-            return Err(file.damage(place, "index: keys that do not ascend"));
+            return Err(file.damage(place, "index: key is out of order or has no blocks"));
         }
         let start = 2 + length + 3;
         let mut rest = Taker(&self.index.peek(start + count * ENTRY_BYTES)?[start..]);
@@ -134,29 +136,29 @@ impl BlockEntry {
     }
 }
 
-/// The index of a file, read piece by piece.
+/// A buffered reader for a file's index.
 struct Index<'f> {
     file: &'f TsmFile,
-    /// Bytes up to `read_to`; those before `at` are done.
+    /// Index bytes up to file offset `read_to`. Those before `at` have been consumed.
     buffer: Vec<u8>,
     at: usize,
     read_to: u64,
 }
 
 impl Index<'_> {
-    /// Where the next key stands in the file.
+    /// Returns the file offset of the next key.
     fn place(&self) -> u64 {
         self.read_to - (self.buffer.len() - self.at) as u64
     }
 
-    /// The next bytes.
+    /// Returns the next `count` bytes without consuming them.
     fn peek(&mut self, count: usize) -> Result<&[u8], Damage> {
         if self.buffer.len() - self.at < count {
             self.buffer.drain(..self.at);
             self.at = 0;
             let (held, left) = (self.buffer.len(), self.file.index_end - self.read_to);
             if left < (count - held) as u64 {
-                return Err(self.file.damage(self.read_to, "the index ends within a key"));
+                return Err(self.file.damage(self.read_to, "truncated index entry"));
             }
             let more = (count - held).max(READ_BYTES).min(usize::try_from(left).unwrap_or(usize::MAX));
             self.buffer.resize(held + more, 0);
@@ -167,7 +169,7 @@ impl Index<'_> {
     }
 }
 
-/// The stretch of a file that was read last.
+/// A read-ahead buffer that holds the most recently read range of a file.
 #[derive(Debug, Default)]
 pub struct Window {
     bytes: Vec<u8>,
@@ -175,12 +177,12 @@ pub struct Window {
 }
 
 impl Window {
-    /// The bytes of a block.
+    /// Returns the bytes of a block, reading from the file if they are not buffered.
     pub fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Damage> {
         let size = entry.size as usize;
         let end = entry.offset.checked_add(size as u64).filter(|end| *end <= file.index_at);
         if end.is_none() {
-            return Err(file.damage(entry.offset, "a block beyond the blocks"));
+            return Err(file.damage(entry.offset, "block extends past the data section"));
         }
         let is_held = |window: &Self| {
             let from = entry.offset.checked_sub(window.offset)?;

@@ -1,5 +1,5 @@
-//! Writes a TSM file that a server of InfluxDB opens: keys in ascending order, each with its values in the order of time. The
-//! index grows beside the file and is put behind the blocks at the end, so that its size takes no memory.
+//! Writes an InfluxDB TSM file. Keys must be added in ascending order, each with its values in time order.
+//! The index goes to a temporary file and is appended at the end, so it uses no memory.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Seek, Write};
@@ -10,13 +10,13 @@ use tidemark_engine::model::ColumnData;
 use super::encode;
 use super::tsm_file::MAGIC;
 
-/// Values of a block, as every release has them.
+/// Values per block, as in every InfluxDB release.
 const BLOCK_VALUES: usize = 1000;
 
-/// Blocks of a key in one file: their number has 16 bits.
+/// Maximum blocks per key in one file, because the count is a `u16`.
 const BLOCKS_MAX: usize = u16::MAX as usize;
 
-/// Values of one key that a file can take.
+/// Maximum values per key in one file.
 pub const VALUES_MAX: usize = BLOCKS_MAX * BLOCK_VALUES;
 
 const BUFFER_BYTES: usize = 1 << 20;
@@ -24,12 +24,12 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub struct TsmWriter {
     path: PathBuf,
     blocks: BufWriter<File>,
-    /// Beside it until the end.
+    /// The temporary index file.
     index: BufWriter<File>,
     index_path: PathBuf,
     written: u64,
     block: Vec<u8>,
-    /// The key under way, its type, and the entries of its blocks.
+    /// The current key. The following fields hold its type and its index entries.
     key: Vec<u8>,
     key_type: u8,
     entries: Vec<u8>,
@@ -56,8 +56,8 @@ impl TsmWriter {
         })
     }
 
-    /// Adds values of a key: the one under way, later in time, or the next one. False, and nothing is added, when the file has as
-    /// many of this key as it can.
+    /// Appends later values to the current key, or starts a greater key. Returns false and adds nothing if
+    /// the key would exceed the file's block limit.
     pub fn add(&mut self, key: &[u8], times: &[i64], values: &ColumnData) -> io::Result<bool> {
         if self.key != key {
             debug_assert!(self.key.as_slice() < key, "BUG: keys out of order");
@@ -98,12 +98,12 @@ impl TsmWriter {
         Ok(())
     }
 
-    /// Bytes of the blocks so far.
+    /// Returns the number of bytes written so far, excluding the index.
     pub fn bytes(&self) -> u64 {
         self.written
     }
 
-    /// Ends the file and makes it durable. Without any values there is none.
+    /// Appends the index and syncs the file. Deletes the file if it has no values.
     pub fn finish(mut self) -> io::Result<()> {
         self.end_key()?;
         let mut index = self.index.into_inner().map_err(io::IntoInnerError::into_error)?;

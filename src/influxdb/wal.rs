@@ -1,12 +1,14 @@
-//! A segment of the WAL: what was written, and deletes of what the WAL itself has; files have their tombstones.
+//! Reads InfluxDB WAL segments. Deletes in the WAL apply only to the WAL's own data; TSM files have
+//! tombstones.
 //!
 //! ```text
 //! entry     u8 kind · u32 length · snappy block
 //! 1 write   by key: u8 type · u16 length · key · u32 count · count × { i64 time · value }
-//! 2 delete  keys, a line feed between them
+//! 2 delete  newline-separated keys
 //! 3 delete  i64 from · i64 to · by key: u32 length · key
 //! ```
-//! There is no checksum. After a kill the last entry may be cut off; a server goes on with the next segment then.
+//! Entries have no checksum. A crash may truncate the last entry, in which case influxd continues with the
+//! next segment.
 
 use std::collections::BTreeMap;
 
@@ -16,22 +18,22 @@ use tidemark_engine::model::{Column, ColumnData, StringColumn};
 use super::block::{type_of, unsnap};
 use super::{Result, Taker};
 
-/// What keys and columns take beside their bytes, about.
+/// Approximate memory overhead per key.
 const KEY_BYTES: usize = 160;
 
-/// Values of one type in the order in which they came; of equal times the last holds.
+/// Timestamps and values of one type, in write order. The last value for a timestamp wins.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Arrived {
     pub times: Vec<i64>,
     pub values: ColumnData,
 }
 
-/// What segments hold in sum.
+/// The combined contents of WAL segments.
 #[derive(Debug, Default)]
 pub struct Cache {
-    /// By key. More than one type only where a server had let two in.
+    /// Values by key. A key has several runs only if influxd accepted values of different types.
     pub keys: BTreeMap<Vec<u8>, Vec<Arrived>>,
-    /// Memory, about.
+    /// Approximate memory use.
     pub bytes: usize,
     unsnapped: Vec<u8>,
 }
@@ -40,18 +42,18 @@ pub struct Cache {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentEnd {
     Whole,
-    /// An entry is cut off here: the server was stopped while it wrote.
+    /// The entry at this offset is truncated, because influxd stopped while writing it.
     Torn {
         offset: usize,
     },
 }
 
-/// A delete that came after what files made of earlier segments hold.
+/// A deleted key and inclusive time range, to be applied to files spilled from earlier segments.
 pub type Delete<'a> = (&'a [u8], i64, i64);
 
 impl Cache {
-    /// Adds a segment. `on_delete` hears of every delete, too. The error is about an entry that is whole and yet none, at this
-    /// offset.
+    /// Applies a segment and calls `on_delete` for each delete. If an entry is complete but invalid, returns
+    /// its offset and the error.
     pub fn add(
         &mut self,
         segment: &[u8],
@@ -96,14 +98,14 @@ impl Cache {
                     on_delete((key, from, to));
                 }
             }
-            _ => return Err(Malformed("WAL: unknown kind of entry")),
+            _ => return Err(Malformed("unknown WAL entry type")),
         }
         Ok(())
     }
 
-    /// The values of one key.
+    /// Applies one key's values from a write entry.
     fn write(&mut self, bytes: &mut Taker<'_>) -> Result<()> {
-        // The numbers of files, and one.
+        // WAL type codes are the TSM type codes plus one.
         let field_type = type_of(bytes.u8()?.wrapping_sub(1))?;
         let length = usize::from(bytes.u16()?);
         let (key, count) = (bytes.bytes(length)?, bytes.u32()?);
@@ -111,11 +113,11 @@ impl Cache {
             self.keys.insert(key.to_vec(), Vec::new());
             self.bytes += key.len() + KEY_BYTES;
         }
-        let parts = self.keys.get_mut(key).expect("BUG: it was just put there");
+        let parts = self.keys.get_mut(key).expect("BUG: the key was just inserted");
         if parts.last().is_none_or(|last| last.values.field_type() != field_type) {
             parts.push(Arrived { times: Vec::new(), values: Column::empty(field_type).data });
         }
-        let Arrived { times, values } = parts.last_mut().expect("BUG: it was just put there");
+        let Arrived { times, values } = parts.last_mut().expect("BUG: the key has at least one run");
         let before = bytes.0.len();
         for _ in 0..count {
             let time = bytes.i64()?;
@@ -146,7 +148,7 @@ impl Cache {
 }
 
 impl Arrived {
-    /// Keeps the values of some times.
+    /// Retains only the values whose timestamp satisfies `predicate`.
     pub fn retain(&mut self, is_kept: impl Fn(i64) -> bool) {
         let kept: Vec<usize> = (0..self.times.len()).filter(|&at| is_kept(self.times[at])).collect();
         if kept.len() < self.times.len() {
@@ -155,7 +157,7 @@ impl Arrived {
         }
     }
 
-    /// In the order of time, of each time the last value.
+    /// Returns the values sorted by time, with only the last value for each timestamp.
     pub fn in_order(&self) -> Self {
         let mut order: Vec<usize> = (0..self.times.len()).collect();
         order.sort_by_key(|&at| self.times[at]);
@@ -166,7 +168,7 @@ impl Arrived {
     }
 }
 
-/// The values at these places.
+/// Returns the values at the given indexes.
 pub fn picked(values: &ColumnData, at: &[usize]) -> ColumnData {
     match values {
         ColumnData::Float(values) => ColumnData::Float(at.iter().map(|&at| values[at]).collect()),
