@@ -1,5 +1,5 @@
-//! Backups of an InfluxDB 1.x as a source: what `influxd backup` writes, portable or not. Several backups in one folder are read
-//! oldest first, and a file of a later one replaces that of the same name.
+//! Reads the output of `influxd backup` (portable or legacy) as an import source. Several backups in one
+//! directory are read oldest first, and a file from a later backup replaces an earlier one of the same name.
 //!
 //! ```text
 //! portable   TIME.manifest (JSON) · TIME.meta · TIME.s<shard>.tar.gz
@@ -20,7 +20,7 @@ use super::work::Work;
 use super::{Result, named};
 use crate::influxdb::catalogue::{Catalogue, PortableCatalogue, legacy_catalogue};
 
-/// What a folder with backups holds.
+/// The combined contents of the backups in a directory.
 pub struct Backups {
     pub catalogue: Catalogue,
     /// The archives of each shard, oldest first.
@@ -53,14 +53,14 @@ struct ShardFile {
     file_name: String,
 }
 
-/// Reads a folder with backups; `None`: it holds none.
+/// Reads the backups in a directory. Returns `None` if there are none.
 pub fn find(folder: &Path) -> Result<Option<Backups>> {
     let mut names: Vec<String> = fs::read_dir(folder)
         .map_err(named(folder))?
         .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect();
-    // Both kinds carry their time or number in the name.
+    // File names contain a timestamp or sequence number, so this sorts oldest first.
     names.sort();
     let manifests: Vec<&String> = names.iter().filter(|name| name.ends_with(".manifest")).collect();
     if !manifests.is_empty() {
@@ -85,13 +85,14 @@ fn portable(folder: &Path, manifests: &[&String]) -> Result<Backups> {
         let text = fs::read(&path).map_err(named(&path))?;
         let manifest: Manifest = serde_json::from_slice(&text).map_err(named(&path))?;
         if manifest.limited {
-            notes.push(format!("{name}: a backup of a part; what it leaves out is not here"));
+            notes.push(format!("{name} is a partial backup; data that it excludes is not imported"));
         }
         for file in manifest.files.unwrap_or_default() {
             let archive = folder.join(&file.file_name);
             match archive.is_file() {
                 true => shards.entry(file.shard).or_default().push(archive),
-                false => missing.push(format!("{}: named by {name}, and not there", archive.display())),
+                false => missing
+                    .push(format!("{}: file is listed in {name} but does not exist", archive.display())),
             }
         }
         let path = folder.join(&manifest.meta.file_name);
@@ -99,7 +100,7 @@ fn portable(folder: &Path, manifests: &[&String]) -> Result<Backups> {
         let read = PortableCatalogue::read(&bytes);
         catalogue = Some(read.map_err(|error| format!("{}: {}", path.display(), error.0))?);
     }
-    let catalogue = catalogue.ok_or_else(|| format!("{}: no backup", folder.display()))?;
+    let catalogue = catalogue.ok_or_else(|| format!("{}: no backup found", folder.display()))?;
     Ok(Backups { catalogue, shards, notes, missing }.with_note_of_several())
 }
 
@@ -109,7 +110,7 @@ fn legacy(folder: &Path, meta: &str, names: &[String]) -> Result<Backups> {
     let catalogue = legacy_catalogue(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))?;
     let mut shards = BTreeMap::<u64, Vec<PathBuf>>::new();
     for name in names.iter().filter(|name| !name.starts_with("meta.")) {
-        // Names of databases and policies may hold dots; the numbers stand at the end.
+        // Database and policy names may contain dots, so parse the numbers from the end.
         let mut parts = name.rsplitn(3, '.');
         let number = parts.next().filter(|number| is_number(number));
         let shard = parts.next().and_then(|shard| shard.parse().ok());
@@ -120,8 +121,7 @@ fn legacy(folder: &Path, meta: &str, names: &[String]) -> Result<Backups> {
     let mut notes = Vec::new();
     if shards.is_empty() {
         notes.push(
-            "the backup has no values: `influxd backup` without -database saves the catalogue alone"
-                .to_owned(),
+            "the backup contains no data: `influxd backup` without -database saves only metadata".to_owned(),
         );
     }
     Ok(Backups { catalogue, shards, notes, missing: Vec::new() }.with_note_of_several())
@@ -130,16 +130,14 @@ fn legacy(folder: &Path, meta: &str, names: &[String]) -> Result<Backups> {
 impl Backups {
     fn with_note_of_several(mut self) -> Self {
         if self.shards.values().any(|archives| archives.len() > 1) {
-            self.notes.push(
-                "several backups are put together: what was deleted between them may be there again"
-                    .to_owned(),
-            );
+            self.notes
+                .push("merging several backups: data that was deleted between them may reappear".to_owned());
         }
         self
     }
 }
 
-/// Shards whose archives were unpacked; the files go with this.
+/// Shards whose archives have been unpacked. Dropping this deletes the unpacked files.
 pub struct Unpacked<'a> {
     pub shards: Vec<ShardFiles>,
     work: &'a Work,
@@ -153,7 +151,8 @@ impl Drop for Unpacked<'_> {
     }
 }
 
-/// Unpacks what is in archives; other shards stay as they are. An archive that ends early tells what is missing.
+/// Unpacks the shards that are stored in archives and passes the others through. Truncated or corrupt
+/// archives are recorded in `findings`.
 pub fn unpack<'a>(
     shards: &[ShardFiles],
     work: &'a Work,
@@ -169,7 +168,9 @@ pub fn unpack<'a>(
         fs::create_dir_all(&folder).map_err(named(&folder))?;
         for archive in std::mem::take(&mut shard.archives) {
             if let Err(error) = unpack_one(&archive, &folder) {
-                findings.lost.push(format!("{}: cut off or damaged, {error}", archive.display()));
+                findings
+                    .lost
+                    .push(format!("{}: archive is truncated or corrupt: {error}", archive.display()));
             }
         }
         let mut files: Vec<PathBuf> =
@@ -188,7 +189,7 @@ fn unpack_one(archive: &Path, folder: &Path) -> io::Result<()> {
     let mut tar = tar::Archive::new(reader);
     for entry in tar.entries()? {
         let mut entry = entry?;
-        // The name alone: a path could lead anywhere.
+        // Use only the file name, because the path could point outside the directory.
         let path = entry.path()?.into_owned();
         let Some(name) = path.file_name().filter(|_| entry.header().entry_type().is_file()) else { continue };
         let is_wanted = path.extension().is_some_and(|ending| ending == "tsm" || ending == "tombstone");
@@ -198,7 +199,7 @@ fn unpack_one(archive: &Path, folder: &Path) -> io::Result<()> {
             if copied != length {
                 return Err(io::Error::new(
                     io::ErrorKind::UnexpectedEof,
-                    format!("{} is not whole", path.display()),
+                    format!("{} is incomplete", path.display()),
                 ));
             }
         }

@@ -1,13 +1,13 @@
-//! `tidemarkd backup`: a copy of what a server has, while it goes on. The folder looks like a server's own data folder:
+//! `tidemarkd backup`: online backup. A backup has the same layout as a server's data directory:
 //!
 //! ```text
 //! .tidemark-backup           marks the directory as a backup (directory.rs)
-//! catalogue                  databases, policies, users … as of the beginning
+//! catalogue                  cluster metadata at the start of the backup
 //! data/<group>/<shard>/      the shard's manifest and its TSM files
 //! ```
-//! Files never change and their numbers are never given again: a second backup into the same folder fetches only new ones, and so
-//! does one that was broken off. A shard's manifest is put in place when all that it names is there and was read back. A shard that
-//! nobody can give is named, and the others are fetched all the same.
+//! TSM files are immutable and their numbers are never reused, so a repeated or resumed backup downloads only
+//! new files. A shard's manifest is written only after all of its files have been downloaded and verified. An
+//! unavailable shard is reported, and the backup continues with the others.
 
 use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
@@ -63,17 +63,17 @@ FOLDER may hold an earlier backup of the same server, and unrelated files. FOLDE
             Bytes a second at most, such as 50m.
 ";
 
-/// Bytes fetched at once.
+/// Bytes downloaded per request.
 const PART_BYTES: u64 = 1 << 20;
 
-/// A shard whose files go while they are fetched is begun anew so often.
+/// Attempts per shard. An attempt fails if, for example, compaction deletes a file during the download.
 const TRIES_MAX: usize = 5;
 
 const MARKER: &str = ".tidemark-backup";
 pub const CATALOGUE: &str = "catalogue";
 pub const MANIFEST: &str = "manifest";
 
-/// Bytes at the end of a file that hold the checksums of all others.
+/// Size of the TSM footer, whose checksums cover the rest of the file.
 const FOOTER: u64 = FOOTER_BYTES as u64;
 
 /// The subdirectory that holds a native backup while a portable one is made from it.
@@ -106,8 +106,8 @@ fn staging_layout() -> Layout {
     }
 }
 
-/// A backup of an earlier release has valid metadata or, if its first run was interrupted, only shard files.
-/// Any other directory is accepted if it has no `catalogue` and nothing in `data`.
+/// A backup from an earlier release has valid metadata or, if its first run was interrupted, only shard
+/// files. Any other directory is accepted if it has no metadata file and nothing in `data`.
 fn can_adopt(path: &Path, listing: &Listing) -> bool {
     if path.join(CATALOGUE).exists() {
         return catalogue_of(path).is_ok();
@@ -132,7 +132,10 @@ pub fn is_data_directory(path: &Path) -> bool {
 /// backup's, and would be replaced or deleted.
 fn refuse_foreign_shards(path: &Path) -> Result<()> {
     if is_data_directory(path) {
-        return Err(format!("{} is the data directory of a server: name another directory", path.display()));
+        return Err(format!(
+            "{} is the data directory of a server; choose another directory",
+            path.display()
+        ));
     }
     let link = path.join("data");
     if !link.is_symlink() {
@@ -154,21 +157,21 @@ fn refuse_foreign_shards(path: &Path) -> Result<()> {
 struct Backup<'a> {
     target: Target,
     directory: &'a OwnedDirectory,
-    /// Bytes a second; 0: as fast as it goes.
+    /// Rate limit in bytes per second, or 0 for no limit.
     rate: u64,
-    /// Owners have everything that has a lesser clock.
+    /// HLC timestamp of the backup. A replica must have all earlier writes before it serves a shard.
     clock: u64,
-    /// Nodes that do not answer: what they alone have is asked for once, as they may be back.
+    /// Unreachable nodes. A shard stored only on these is requested once, in case they have recovered.
     away: HashSet<NodeId>,
     started: Instant,
     fetched: u64,
 }
 
-/// Why a shard is not in the copy.
+/// The reason that a shard could not be backed up.
 enum Lack {
-    /// Nobody gives it now; others may be had.
+    /// No replica can serve the shard now. The backup continues with other shards.
     There(String),
-    /// The copy cannot be written.
+    /// Writing the backup failed, which aborts it.
     Here(String),
 }
 
@@ -189,7 +192,7 @@ pub fn backup(arguments: &[String]) -> ExitCode {
     }
 }
 
-/// Whether nothing is missing.
+/// Runs the backup and returns whether it is complete.
 fn run(arguments: &[String]) -> Result<bool> {
     let own = ["database", "db", "retention", "rp", "start", "end", "rate"];
     let switches = [&["portable"][..], &Login::SWITCHES].concat();
@@ -198,16 +201,20 @@ fn run(arguments: &[String]) -> Result<bool> {
         return Ok(true);
     };
     let [folder] = flags.places.as_slice() else {
-        return Err("name one FOLDER for the copy".to_owned());
+        return Err("expected exactly one backup directory".to_owned());
     };
     let chosen = Chosen::of(&flags)?;
     let target = Target { connection: Login::of(&flags).connection("127.0.0.1:8086")? };
-    // Whoever is named by what was acknowledged before stands in the catalogue that follows.
+    // Fetch the backup point first, so that the metadata includes every shard with an earlier acknowledged
+    // write.
     let moment = target.moment()?;
     let mut data = target.catalogue()?;
     for node in &moment.silent {
         let name = data.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
-        errln!("note: node {node}{name} is away: what it alone had taken last is not in the backup");
+        errln!(
+            "note: node {node}{name} is unreachable; recent writes that only it received are not in the \
+             backup"
+        );
     }
     chosen.leave(&mut data);
     if data.databases.is_empty() && !chosen.database.is_empty() {
@@ -215,7 +222,7 @@ fn run(arguments: &[String]) -> Result<bool> {
     }
     let rate = match flags.text("rate") {
         text if text.is_empty() => 0,
-        text => bytes_of(&text).ok_or_else(|| format!("-rate is no size: {text}"))?,
+        text => bytes_of(&text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
     };
     let is_portable = flags.is_on("portable");
     let (copy, layout) = match is_portable {
@@ -243,16 +250,19 @@ fn run(arguments: &[String]) -> Result<bool> {
     directory.delete("", |name| name.starts_with("influxdb"))?;
     let locked_out = portable::write(&data, &copy, folder)?;
     if !locked_out.is_empty() {
-        outln!("influxd cannot check the passwords of these users: {}", locked_out.join(", "));
+        outln!(
+            "influxd cannot verify the passwords of these users; reset them after restoring: {}",
+            locked_out.join(", ")
+        );
     }
-    // The same command completes it.
+    // Keep an incomplete staging directory, so that the next run can resume.
     if is_whole {
         directory.remove()?;
     }
     Ok(is_whole)
 }
 
-/// What is to be copied.
+/// Selects the data to back up. An empty name matches everything.
 struct Chosen {
     database: String,
     policy: String,
@@ -266,7 +276,7 @@ impl Chosen {
             text => chrono::DateTime::parse_from_rfc3339(&text)
                 .ok()
                 .and_then(|time| time.timestamp_nanos_opt())
-                .ok_or_else(|| format!("-{name} is no time: {text}")),
+                .ok_or_else(|| format!("invalid time for -{name} (expected RFC 3339): {text}")),
         };
         Ok(Self {
             database: flags.either("database", "db"),
@@ -275,7 +285,7 @@ impl Chosen {
         })
     }
 
-    /// Takes all else out of a catalogue.
+    /// Removes everything that the filter excludes from the metadata.
     fn leave(&self, data: &mut Data) {
         if !self.database.is_empty() {
             data.databases.retain(|database| database.name == self.database);
@@ -299,7 +309,7 @@ fn leave_groups(data: &mut Data, is_wanted: impl Fn(&ShardGroupInfo) -> bool) {
     }
 }
 
-/// The catalogue of a backup.
+/// Reads the metadata of a backup.
 pub fn catalogue_of(folder: &Path) -> Result<Data> {
     let path = folder.join(CATALOGUE);
     let bytes = fs::read(&path).map_err(named(&path))?;
@@ -322,12 +332,12 @@ fn name_of((database, policy, group): Group<'_>) -> String {
     format!("{}.{}, group {} from {start}", database.name, policy.name, group.id)
 }
 
-/// Where a shard stands in a backup.
+/// Returns a shard's directory, relative to the backup root.
 pub fn shard_folder(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
     format!("data/{}/{}", group.id, shard.id)
 }
 
-/// Tells which shards of its catalogue a backup lacks; whether it has all.
+/// Prints a `MISSING:` line for each shard group with absent shards. Returns whether the backup is complete.
 pub fn has_all(folder: &Path, data: &Data) -> bool {
     let mut has_all = true;
     for group in groups_of(data) {
@@ -343,16 +353,18 @@ pub fn has_all(folder: &Path, data: &Data) -> bool {
     has_all
 }
 
-/// Copies of several servers in one folder would replace each other.
+/// Fails if the directory holds a backup of another cluster, which this backup would overwrite.
 fn refuse_others(folder: &Path, data: &Data) -> Result<()> {
     match catalogue_of(folder).is_ok_and(|known| known.cluster_id != data.cluster_id) {
-        true => Err(format!("{} has a backup of another server: name another folder", folder.display())),
+        true => {
+            Err(format!("{} contains a backup of another server; choose another directory", folder.display()))
+        }
         false => Ok(()),
     }
 }
 
 impl Backup<'_> {
-    /// Whether nothing is missing.
+    /// Backs up every shard and then the metadata. Returns whether the backup is complete.
     fn all(&mut self, data: &Data) -> Result<bool> {
         let groups: Vec<_> = groups_of(data).collect();
         let (mut kept, mut dropped, mut missing) = (HashSet::new(), Vec::new(), 0);
@@ -362,38 +374,38 @@ impl Backup<'_> {
                 match self.shard(group, shard) {
                     Ok(()) => {}
                     Err(Lack::Here(error)) => return Err(error),
-                    // Retention and DROP go on meanwhile.
+                    // Retention enforcement or a DROP may have removed the group since the backup started.
                     Err(Lack::There(_)) if self.target.catalogue()?.live_group(group.id).is_none() => {
-                        outln!("group {} was dropped meanwhile", group.id);
+                        outln!("shard group {} was dropped during the backup", group.id);
                         dropped.push(group.id);
                         break;
                     }
                     Err(Lack::There(error)) => lacks.push(error),
                 }
-                // Also one that is missing: an earlier backup may have had it.
+                // Retain unavailable shards too, because an earlier backup may contain them.
                 kept.insert(shard_folder(group, shard));
             }
             let (done, name) = (format!("[{}/{}]", at + 1, groups.len()), name_of(place));
-            outln!("{done} {name}: {} are new", size(self.fetched - before));
+            outln!("{done} {name}: downloaded {}", size(self.fetched - before));
             if let Some(error) = lacks.last().filter(|_| !dropped.contains(&group.id)) {
                 outln!("MISSING: {name}: {} of {} shards: {error}", lacks.len(), group.shards.len());
                 missing += lacks.len();
             }
         }
-        // What it describes is there now.
+        // Write the metadata last, after the shards that it describes.
         let mut data = data.clone();
         leave_groups(&mut data, |group| !dropped.contains(&group.id));
         save(self.directory.path(), CATALOGUE, &encode_data(&data))?;
         self.remove_others(&kept)?;
         outln!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
         if missing > 0 {
-            outln!("{missing} shards are missing: the same command fetches them as soon as they can be had");
+            outln!("{missing} shards are missing; run the same command again when they are available");
         }
         Ok(missing == 0)
     }
 
-    /// Fetches a shard's files. Where a server that is busy has let one go, there is a newer manifest; where its node is gone,
-    /// another one has them.
+    /// Downloads a shard. Each retry fetches a new manifest, because compaction may have replaced a file or
+    /// the replica may have gone down.
     fn shard(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(), Lack> {
         let folder = shard_folder(group, shard);
         let mut last = String::new();
@@ -407,7 +419,7 @@ impl Backup<'_> {
         Err(Lack::There(last))
     }
 
-    /// Who gives a shard, and the manifest of its files there.
+    /// Returns a replica that can serve the shard, and that replica's manifest.
     fn list(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(NodeId, Vec<u8>), Lack> {
         let patience = match shard.serving().all(|node| self.away.contains(&node)) {
             true => Patience::None,
@@ -419,19 +431,21 @@ impl Backup<'_> {
         })
     }
 
-    /// Fetches what a manifest names.
+    /// Downloads the files listed in a manifest, saves the manifest, and deletes obsolete files.
     fn files(&mut self, from: Place, bytes: &[u8], folder: &str) -> Result<(), Lack> {
         let place = self.directory.path().join(folder);
         fs::create_dir_all(&place).map_err(named(&place))?;
         let manifest = Manifest::from_bytes(bytes);
-        let manifest = manifest.map_err(|(_, what)| Lack::There(format!("the manifest: {what}")))?;
+        let manifest =
+            manifest.map_err(|(_, what)| Lack::There(format!("invalid shard manifest: {what}")))?;
         for file in &manifest.files {
             let path = place.join(file_name(file.id));
             if self.has(from, (file.id, file.bytes), &path)? {
                 continue;
             }
             if path.exists() {
-                // Another owner's, which goes by the same number: what is here is no copy until all are of one owner.
+                // This file came from another replica that used the same number. The shard is invalid until
+                // all of its files come from one replica, so remove the manifest first.
                 let _ = fs::remove_file(place.join(MANIFEST));
                 fs::remove_file(&path).map_err(named(&path))?;
             }
@@ -444,7 +458,8 @@ impl Backup<'_> {
         Ok(self.directory.delete(folder, |name| !current.contains(name))?)
     }
 
-    /// Whether a file was fetched before. Owners give numbers of their own; what stands at the end of a file is its alone.
+    /// Returns whether the file is already downloaded. Compares footers, because each replica numbers its
+    /// files independently.
     fn has(&self, from: Place, (id, length): (u64, u64), path: &Path) -> Result<bool, Lack> {
         let Ok(file) = File::open(path) else { return Ok(false) };
         let at = length.saturating_sub(FOOTER);
@@ -459,14 +474,16 @@ impl Backup<'_> {
     fn file(&mut self, from: Place, (id, length): (u64, u64), path: &Path) -> Result<(), Lack> {
         let beside = path.with_extension("part");
         let file = private_file().create(true).open(&beside).map_err(named(&beside))?;
-        // What an earlier attempt has fetched is the same; if it was of another owner, the checksums tell.
+        // Resume a partial download. If it came from another replica, checksum verification will fail.
         let there = file.metadata().map_err(named(&beside))?.len().min(length);
         let mut at = there - there % PART_BYTES;
         while at < length {
             let part = self.target.part(from, id, at, PART_BYTES.min(length - at)).map_err(Lack::There)?;
             if part.is_empty() {
                 let path = path.display();
-                return Err(Lack::There(format!("{path}: the server's file is shorter than it says")));
+                return Err(Lack::There(format!(
+                    "{path}: the file on the server is shorter than its manifest says"
+                )));
             }
             file.write_all_at(&part, at).map_err(named(&beside))?;
             at += part.len() as u64;
@@ -477,7 +494,7 @@ impl Backup<'_> {
         Ok(fs::rename(&beside, path).map_err(named(path))?)
     }
 
-    /// Reads all of a file and compares its checksums; one that is damaged goes.
+    /// Verifies all checksums of a file, and deletes the file if verification fails.
     fn check(&self, path: &str) -> Result<()> {
         let disk = PlainDisk::new(self.directory.path());
         let checked =
@@ -495,7 +512,7 @@ impl Backup<'_> {
         }
     }
 
-    /// Shards of an earlier backup that the server does not have any more.
+    /// Deletes shards from an earlier backup that are not in `retained`.
     fn remove_others(&self, kept: &HashSet<String>) -> Result<()> {
         self.directory.delete("data", |name| {
             let shard: Vec<&str> = name.split('/').take(3).collect();
@@ -504,7 +521,7 @@ impl Backup<'_> {
     }
 }
 
-/// Puts a file in place in one step.
+/// Replaces a file atomically and durably.
 fn save(folder: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let (path, beside) = (folder.join(name), folder.join(format!("{name}.new")));
     // An interrupted run may have left it.
@@ -513,7 +530,7 @@ fn save(folder: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     fs::rename(&beside, &path).and_then(|()| sync_folder(folder)).map_err(named(&path))
 }
 
-/// `500k`, `50m`, `1g`, or plain bytes.
+/// Parses a size such as `500k`, `50m`, `1g`, or a plain number of bytes.
 fn bytes_of(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = match text[digits.len()..].to_ascii_lowercase().as_str() {

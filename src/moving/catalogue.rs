@@ -1,5 +1,5 @@
-//! Databases, policies, users, continuous queries and subscriptions of an InfluxDB → commands for the server. What is there already
-//! stays as it is, so that all of it may be done again.
+//! Imports InfluxDB's databases, retention policies, users, continuous queries and subscriptions. Objects
+//! that already exist are left unchanged, so every step can be repeated.
 
 use std::net::{ToSocketAddrs, UdpSocket};
 
@@ -15,10 +15,10 @@ use crate::meta::{
     SubscriptionMode,
 };
 
-/// A check of a hash with a greater cost takes more than a second: anybody could keep the server busy with wrong passwords.
+/// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
 const BCRYPT_COST_MAX: u32 = 14;
 
-/// What did not come over, and what is other than it was.
+/// Objects that failed to import, and notes about objects that differ from the source.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub lost: Vec<String>,
@@ -33,7 +33,8 @@ impl Outcome {
     }
 }
 
-/// Databases, policies and users. While a move is under way beside writes, nothing may expire: `is_resting` keeps all for ever.
+/// Creates databases, retention policies and users. `pause_retention` creates the policies with an infinite
+/// duration, so that nothing expires during an online import.
 pub fn begin(source: &Catalogue, target: &Target, work: &Work, is_resting: bool) -> Result<Outcome> {
     let (data, mut outcome) = (target.catalogue()?, Outcome::default());
     for database in &source.databases {
@@ -53,7 +54,7 @@ pub fn begin(source: &Catalogue, target: &Target, work: &Work, is_resting: bool)
     }
     for user in &source.users {
         if data.user(&user.name).is_some() {
-            outcome.notes.push(format!("user {} is there already, and stays as it is", user.name));
+            outcome.notes.push(format!("user {} already exists and was not changed", user.name));
             continue;
         }
         let created = create_user(target, user);
@@ -71,9 +72,9 @@ fn record_paused(target: &Target, work: &Work, database: &str, policy: &str) -> 
     work.update_paused_policies(|all| all.extend(paused))
 }
 
-/// Records the policies that release 7031218 paused, if it began this migration. It kept no list of them, so
-/// a policy counts if it is as `move-in` creates it, and the source's duration would expire no shard group that
-/// only the target has.
+/// Records the policies that release 7031218 paused, if it began this migration. That release kept no list,
+/// so a policy counts as paused if it matches what `import-influxdb` creates and the source's duration would
+/// not expire a shard group that only the target has.
 pub fn adopt_legacy_policies(source: &Source, target: &Target, work: &Work, now: i64) -> Result<()> {
     let data = target.catalogue()?;
     if !work.has_legacy_migration(data.cluster_id) {
@@ -117,13 +118,13 @@ fn create_policy(
     {
         if ![wanted, policy.duration].contains(&known.duration) {
             notes.push(format!(
-                "retention policy {}.{} is there already with another duration, and stays as it is",
+                "retention policy {}.{} already exists with a different duration and was not changed",
                 database.name, policy.name
             ));
         }
         return Ok(false);
     }
-    // One copy is all that a server of InfluxDB has; here a cluster decides.
+    // InfluxDB stores a single replica, so let a cluster choose its default replication factor.
     let replica_n = Some(policy.replicas).filter(|&replicas| replicas > 1 || data.nodes.len() == 1);
     let spec = RetentionPolicySpec {
         name: policy.name.clone(),
@@ -139,10 +140,11 @@ fn create_policy(
 fn create_user(target: &Target, user: &User) -> Result<()> {
     let cost = user.hash.split('$').nth(2).and_then(|cost| cost.parse::<u32>().ok());
     match cost.filter(|_| user.hash.starts_with("$2")) {
-        None => return Err("its password has no bcrypt hash".to_owned()),
+        None => return Err("the password hash is not a bcrypt hash".to_owned()),
         Some(cost) if cost > BCRYPT_COST_MAX => {
             return Err(format!(
-                "the bcrypt cost of its password is {cost}, {BCRYPT_COST_MAX} is the greatest: set the password anew"
+                "the password's bcrypt cost of {cost} exceeds the maximum of {BCRYPT_COST_MAX}; \
+                 create the user with a new password"
             ));
         }
         Some(_) => {}
@@ -162,13 +164,13 @@ fn create_user(target: &Target, user: &User) -> Result<()> {
     Ok(())
 }
 
-/// What acts by itself begins: continuous queries, subscriptions, and retention where it rested. Windows that ended before
-/// `computed_until` were computed by the source.
+/// Creates continuous queries and subscriptions, and resumes paused retention. The source has already
+/// computed the windows that ended before `computed_until`.
 pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: i64) -> Result<Outcome> {
     let (data, mut outcome) = (target.catalogue()?, Outcome::default());
     for database in &source.databases {
         let Some(known) = data.database(&database.name) else {
-            outcome.lost.push(format!("database {} is gone", database.name));
+            outcome.lost.push(format!("database {} no longer exists", database.name));
             continue;
         };
         let mut runs = Vec::new();
@@ -200,7 +202,7 @@ pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: 
                     continue;
                 }
                 if subscription.destinations.iter().any(|url| points_at(url, target)) {
-                    outcome.notes.push(format!("{name} points at this server: left out"));
+                    outcome.notes.push(format!("skipped {name} because its destination is this server"));
                     continue;
                 }
                 let created = target.propose(&Command::CreateSubscription {
@@ -241,9 +243,9 @@ fn resume_retention(
             target.propose(&Command::AlterRetentionPolicy { database, name, change })?;
         } else {
             notes.push(format!(
-                "retention policy {database}.{} stays infinite, because {} has no record that move-in \
-                 created it. To delete old data as the source does, run: ALTER RETENTION POLICY {} ON {} \
-                 DURATION {}",
+                "retention policy {database}.{} stays infinite, because {} has no record that \
+                 import-influxdb created it. To delete old data as the source does, run: ALTER \
+                 RETENTION POLICY {} ON {} DURATION {}",
                 policy.name,
                 work.path().display(),
                 quote_ident(&policy.name),
@@ -258,13 +260,13 @@ fn resume_retention(
     Ok(())
 }
 
-/// Whether a destination is the server itself: it would send every point to itself for ever.
+/// Returns whether a subscription destination is the target itself, which would forward points in a loop.
 fn points_at(url: &str, target: &Target) -> bool {
     let place = url.split_once("://").map_or(url, |(_, place)| place).trim_end_matches('/');
     let Ok(mut addresses) = place.to_socket_addrs() else { return false };
     let known = &target.connection.target().address;
     match target.connection.target().unix {
-        // A server on this machine, whose port is the configured one.
+        // The target is local and listens on the configured port.
         Some(_) => addresses.any(|address| {
             u32::from(address.port()) == known.port && UdpSocket::bind((address.ip(), 0)).is_ok()
         }),

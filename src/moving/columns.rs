@@ -1,4 +1,5 @@
-//! The values of a series → rows: blocks decoded, deletes honoured, later values over earlier ones, types made one.
+//! Converts an InfluxDB series to rows: decodes blocks, applies tombstones, resolves overwrites, and coerces
+//! each field to one type.
 
 use smallvec::{SmallVec, smallvec};
 use tidemark_engine::model::coded::Malformed;
@@ -12,32 +13,33 @@ use crate::influxdb::tsm_file::{BlockEntry, Window};
 use crate::influxdb::wal::{Arrived, picked};
 use crate::influxdb::{Damage, key};
 
-/// Bytes of blocks that are decoded together; a longer series is read span by span.
+/// Bytes of blocks decoded at once. A larger series is read in several time ranges.
 const SPAN_BYTES: u64 = 4 << 20;
 
-/// Fields of a series whose times are compared: those written together stand close together.
+/// Number of preceding column groups searched for identical timestamps. Fields written together are usually
+/// adjacent.
 const ALIKE_MAX: usize = 8;
 
-/// Integers up to here are floats, too, to the last digit.
+/// Integers up to this magnitude convert to `f64` exactly.
 const EXACT_MAX: u64 = 1 << 53;
 
 pub struct Reader<'a> {
     inputs: &'a Inputs,
     decoder: Decoder,
     windows: Vec<Window>,
-    /// Of each input, the times of the last field's blocks.
+    /// For each input, the decoded timestamps of the previous field's blocks.
     known: Vec<Vec<KnownTimes>>,
     key: Vec<u8>,
 }
 
-/// Fields that are written together have the same bytes of times.
+/// Decoded timestamps of a block. Fields that were written together have identical encoded timestamps.
 #[derive(Default)]
 struct KnownTimes {
     bytes: Vec<u8>,
     times: Vec<i64>,
 }
 
-/// A value that does not have the type of its field.
+/// A timestamp and a value that cannot be stored as its field's type.
 pub type Unfit = (i64, Value);
 
 impl<'a> Reader<'a> {
@@ -51,7 +53,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The values of a field within `span`, in order, as `wanted`; what is not of that type goes to `unfit`.
+    /// Reads a field's values within `span`, sorted by time and coerced to `wanted`. Values that cannot be
+    /// coerced are appended to `rejected`.
     pub fn field(
         &mut self,
         series: &Series<'_>,
@@ -120,7 +123,7 @@ impl<'a> Reader<'a> {
         arrived
     }
 
-    /// Appends the values of a block, the `nth` of its field.
+    /// Decodes the `nth` block of a field and appends it to `out`.
     fn block(
         &mut self,
         input: usize,
@@ -136,7 +139,7 @@ impl<'a> Reader<'a> {
         };
         let block = Block::open(self.windows[input].block(file, entry)?).map_err(told)?;
         if block.field_type != out.values.field_type() {
-            return Err(told(Malformed("a block of another type than the index says")));
+            return Err(told(Malformed("block type does not match the index")));
         }
         let (before, known) = (out.times.len(), &mut self.known[input]);
         if known.len() <= nth {
@@ -155,16 +158,16 @@ impl<'a> Reader<'a> {
         self.decoder.values(block.values, &mut out.values).map_err(told)?;
         let times = &out.times[before..];
         if out.values.len() != out.times.len() {
-            return Err(told(Malformed("not as many times as values")));
+            return Err(told(Malformed("timestamp and value counts differ")));
         }
         match (times.first(), times.last()) == (Some(&entry.min_time), Some(&entry.max_time)) {
             true => Ok(()),
-            false => Err(told(Malformed("a block of other times than the index says"))),
+            false => Err(told(Malformed("block time range does not match the index"))),
         }
     }
 }
 
-/// Puts later values behind earlier ones.
+/// Appends `later` to `all`.
 fn join(all: &mut Arrived, mut later: Arrived) {
     if all.times.is_empty() {
         *all = later;
@@ -177,7 +180,8 @@ fn join(all: &mut Arrived, mut later: Arrived) {
     all.times.append(&mut later.times);
 }
 
-/// The values as a type. Integers become floats where that changes nothing; what stays otherwise is told apart.
+/// Coerces values to `wanted`. Integers become floats if the conversion is exact. Other mismatched values and
+/// non-finite floats go to `rejected`.
 fn fit(arrived: Arrived, wanted: FieldType, unfit: &mut Vec<Unfit>) -> Arrived {
     let is_finite = |data: &ColumnData| match data {
         ColumnData::Float(values) => values.iter().all(|value| value.is_finite()),
@@ -208,7 +212,7 @@ fn fit(arrived: Arrived, wanted: FieldType, unfit: &mut Vec<Unfit>) -> Arrived {
     Arrived { times, values: fitting.data }
 }
 
-/// Puts fields together, by their numbers.
+/// Joins per-field columns into rows.
 pub fn rows(mut fields: Vec<(FieldId, Arrived)>) -> BlockRows {
     if fields.len() == 1
         && let Some((field, Arrived { times, values })) = fields.pop()
@@ -226,7 +230,7 @@ pub fn rows(mut fields: Vec<(FieldId, Arrived)>) -> BlockRows {
     join_groups(groups)
 }
 
-/// Divides `time` so that what a series has in each span fits into memory.
+/// Splits `time` into ranges in which the series' data fits in memory.
 pub fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<[TimeRange; 1]> {
     let blocks = |values: &Values<'_>| match values {
         Values::Blocks { entries, .. } => {

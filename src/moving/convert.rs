@@ -1,9 +1,9 @@
-//! One piece of a move: the values of a group of the source that belong to one group of the server.
+//! Runs one import task: the data of one source shard group that falls into one target shard group.
 //!
-//! 1. The index is read: which fields there are, with which types. The server says which types hold.
-//! 2. Series by series values are read and written into files of ours.
-//! 3. These are read back: they have to hold the very values that were read.
-//! 4. The server takes them, and the piece is noted.
+//! 1. Scan the index for fields and their types. The server decides the final types.
+//! 2. Convert each series and write it to Tidemark TSM files.
+//! 3. Read the new files back and verify that they contain exactly the values that were read.
+//! 4. Upload the files and record the task as done.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::influxdb::tsm_file::Window;
 use crate::line_protocol::KeyReader;
 use crate::meta::{Data, ShardGroupInfo};
 
-/// Findings of a kind that are told one by one.
+/// Maximum number of findings of one kind that are reported individually.
 const TOLD_MAX: usize = 100;
 
 pub struct Piece {
@@ -38,13 +38,13 @@ pub struct Piece {
 }
 
 impl Piece {
-    /// Names its files.
+    /// Returns the prefix for this task's work files.
     pub fn name(&self) -> String {
         format!("{}-{}-{:x}", self.group.id, self.target.id.0, self.time.start as u64)
     }
 }
 
-/// Carries a piece out, and notes it.
+/// Runs a task and records its result in the work directory.
 pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Result<Record> {
     let (name, fingerprint) = (piece.name(), piece.group.fingerprint());
     let mut findings = Findings::default();
@@ -86,13 +86,13 @@ pub fn convert(piece: &Piece, target: &Target, data: &Data, work: &Work) -> Resu
     Ok(record)
 }
 
-/// What is told one by one, and how much more there is.
+/// Truncates a list to `MAX_REPORTED` messages and appends the number omitted.
 fn few(all: impl Iterator<Item = String>) -> Vec<String> {
     let mut all: Vec<String> = all.collect();
     if all.len() > TOLD_MAX {
         let more = all.len() - TOLD_MAX;
         all.truncate(TOLD_MAX);
-        all.push(format!("and {more} more of the same group"));
+        all.push(format!("and {more} more in the same shard group"));
     }
     all
 }
@@ -111,14 +111,14 @@ fn moved(fields: &Fields) -> Vec<Moved> {
     fields.measurements.iter().map(of_measurement).collect()
 }
 
-/// Step 1: the fields within `time`, and whether any values lie beyond the span of their group.
+/// Collects the fields within `time`. Also returns whether any value is outside its shard group's time range.
 fn survey(inputs: &Inputs, time: TimeRange, of_group: TimeRange) -> (Fields, bool) {
     let (mut fields, mut last, mut keys) = (Fields::default(), 0, KeyReader::default());
-    // What is wrong is found again when the values are read.
+    // Discard findings here, because reading the values reports them again.
     let mut findings = Findings::default();
     let (mut walk, mut series) = (inputs.walk(&mut findings), Series::default());
     let mut has_strays = false;
-    // Neighbours are mostly of one measurement, which is read once: as it was sent, and its name.
+    // Adjacent series usually share a measurement, so cache its escaped and unescaped name.
     let (mut sent, mut name) = (Vec::new(), Vec::new());
     while walk.next(&mut series, &mut findings) {
         let is_known = !sent.is_empty()
@@ -129,7 +129,7 @@ fn survey(inputs: &Inputs, time: TimeRange, of_group: TimeRange) -> (Fields, boo
             name = series_key::measurement(key).into_owned();
             series_key::measurement_escaped(&series.key).clone_into(&mut sent);
             if sent.last() == Some(&b'\\') {
-                // It could go on behind an escaped comma.
+                // The name may continue after an escaped comma.
                 sent.clear();
             }
         }
@@ -144,7 +144,7 @@ fn survey(inputs: &Inputs, time: TimeRange, of_group: TimeRange) -> (Fields, boo
     (fields, has_strays)
 }
 
-/// Step 2.
+/// Converts every series in the task's time range and writes it to `writers`.
 async fn write(
     piece: &Piece,
     inputs: &Inputs,
@@ -158,7 +158,7 @@ async fn write(
     while walk.next(&mut series, findings) {
         let Some(key) = keys.canonical(&series.key) else {
             findings.lost.push(format!(
-                "{}: {:?} is no series that line protocol can name",
+                "{}: series key {:?} is not valid line protocol",
                 piece.group.name(),
                 String::from_utf8_lossy(&series.key)
             ));
@@ -173,13 +173,16 @@ async fn write(
                 let mut arrived = reader.field(&series, field, span, state.field_type, &mut unfit, findings);
                 for (time, value) in unfit.drain(..) {
                     let reason = match value.field_type() == state.field_type {
-                        true => "no finite number".to_owned(),
-                        false => format!("of another type: the field is {} here", state.field_type.name()),
+                        true => "value is not a finite number".to_owned(),
+                        false => format!(
+                            "field type conflict: the field is {} on the target",
+                            state.field_type.name()
+                        ),
                     };
                     state.left_out += 1;
                     let place = (key, field.name.as_slice(), time);
                     let added = left_out.add(&piece.group, place, &value, &reason);
-                    added.map_err(|error| format!("the file of left-out values: {error}"))?;
+                    added.map_err(|error| format!("failed to write the skipped values file: {error}"))?;
                 }
                 if arrived.times.is_empty() {
                     continue;
@@ -209,7 +212,7 @@ async fn write(
     Ok(())
 }
 
-/// Step 3.
+/// Reads the new files back and compares each field's count and checksum with the source.
 async fn compare(disk: &PlainDisk, files: &[SliceFile], fields: &Fields) -> Result<()> {
     let mut found: HashMap<(Vec<u8>, Vec<u8>), Sum> = HashMap::new();
     for file in files {
@@ -220,7 +223,8 @@ async fn compare(disk: &PlainDisk, files: &[SliceFile], fields: &Fields) -> Resu
             let here = found.remove(&(measurement.name.clone(), field.clone())).unwrap_or_default();
             if here != state.sum {
                 return Err(format!(
-                    "BUG: field {:?} of {:?} has {} values in the source and {} in the new files, or others",
+                    "BUG: checksum mismatch for field {:?} of {:?}: {} values in the source, {} in \
+                     the new files",
                     String::from_utf8_lossy(field),
                     String::from_utf8_lossy(&measurement.name),
                     state.sum.values,
@@ -261,7 +265,7 @@ async fn read_back(
     Ok(())
 }
 
-/// A time beyond the group's span that no group of the server has yet.
+/// Returns the timestamp of a value that is outside both its source group and all `covered` ranges.
 pub fn uncovered_time(
     group: &SourceGroup,
     work: &Work,

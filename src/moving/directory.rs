@@ -80,7 +80,7 @@ impl OwnedDirectory {
         let first = listing.foreign.iter().chain(&listing.files).chain(&listing.directories).next();
         if let Some(entry) = first.filter(|_| !(layout.can_adopt)(path, &listing)) {
             return Err(format!(
-                "{} is not a {} and is not empty (it contains {entry}): name a new or empty directory",
+                "{} is not a {} and is not empty (it contains {entry}); choose a new or empty directory",
                 path.display(),
                 layout.description
             ));
@@ -114,7 +114,8 @@ impl OwnedDirectory {
                 self.walk(&name, listing)?;
             } else if kind.is_symlink() && (is_file || is_directory) {
                 return Err(format!(
-                    "{} is a symbolic link, which is not followed: remove it, or name another directory",
+                    "{} is a symbolic link, which is not followed; remove it or choose another \
+                     directory",
                     entry.path().display()
                 ));
             } else if kind.is_dir() && is_directory {

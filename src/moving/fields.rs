@@ -1,22 +1,23 @@
-//! The fields of a group: their types, and what their values come to, so that what was written can be compared with what was read.
+//! Tracks the type and checksum of each field in a shard group, so that the output can be verified against
+//! the input.
 
 use hashbrown::HashMap;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{Column, ColumnData, FieldType, series_key};
 
-/// How many values there are, and a sum that does not depend on their order: it changes with any series, time or value.
+/// A value count and an order-independent checksum over series, timestamps and values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sum {
     pub values: u64,
     pub sum: u64,
 }
 
-/// Odd, and with about as many ones as zeros: products spread over all bits.
+/// Odd multipliers with about half of their bits set, so that products mix all bits.
 const MIX_TIME: u64 = 0x9e37_79b9_7f4a_7c15;
 const MIX_VALUE: u64 = 0xd6e8_feb8_6659_fd93;
 
 impl Sum {
-    /// Adds values of one series.
+    /// Adds a column of values from one series.
     pub fn add(&mut self, series: u64, times: &[i64], column: &Column) {
         if let Some(present) = &column.present {
             self.values += present.count() as u64;
@@ -67,9 +68,9 @@ fn bits_at(data: &ColumnData, at: usize) -> u64 {
 #[derive(Debug, Clone, Copy)]
 pub struct FieldState {
     pub field_type: FieldType,
-    /// The input that the type is of: a later one decides.
+    /// Index of the input that determined the type. Later inputs take precedence.
     input: usize,
-    /// Of the values that were read.
+    /// Checksum of the values read from the source.
     pub sum: Sum,
     pub left_out: u64,
 }
@@ -87,7 +88,8 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// The measurement of this name. Neighbours mostly are of one: `last` is where it was found before.
+    /// Returns the named measurement, adding it if necessary. `last` caches the previous result's index,
+    /// because adjacent series usually share a measurement.
     pub fn measurement(&mut self, name: &[u8], last: &mut usize) -> &mut Measurement {
         if self.measurements.get(*last).is_none_or(|known| known.name != name) {
             *last = match self.by_name.get(name) {
@@ -116,7 +118,7 @@ impl Fields {
         all
     }
 
-    /// Takes over what holds.
+    /// Applies the field types that the server decided.
     pub fn settle(&mut self, held: &[FieldDefinition]) {
         let mut last = 0;
         for definition in held {
@@ -129,7 +131,7 @@ impl Fields {
 }
 
 impl Measurement {
-    /// Notes that an input has a field with this type.
+    /// Records that an input contains a field of this type.
     pub fn note(&mut self, field: &[u8], field_type: FieldType, input: usize) {
         match self.fields.get_mut(field) {
             Some(known) if known.input <= input => (known.field_type, known.input) = (field_type, input),

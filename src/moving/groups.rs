@@ -1,4 +1,4 @@
-//! Groups of shards on the server for spans of time that another has them for.
+//! Creates shard groups on the target that cover the source's time ranges.
 
 use tidemark_engine::model::TimeRange;
 
@@ -6,21 +6,23 @@ use super::Result;
 use super::target::Target;
 use crate::meta::{Command, Data, RetentionPolicyInfo};
 
-/// A span for which there has to be a group, or several.
+/// A time range of a retention policy that shard groups must cover.
 pub struct Wanted {
     pub database: String,
     pub policy: String,
     pub time: TimeRange,
 }
 
-/// Makes the groups that are missing, with the very spans where there are none; the catalogue that has all.
+/// Creates a shard group for each uncovered part of `spans`. Returns metadata in which all of them are
+/// covered.
 pub fn cover(target: &Target, spans: &[Wanted]) -> Result<Data> {
     loop {
         let data = target.catalogue()?;
         let mut is_covered = true;
         for Wanted { database, policy, time } in spans {
             let known = data.retention_policy(database, policy);
-            let known = known.ok_or_else(|| format!("{database}.{policy} is gone"))?;
+            let known =
+                known.ok_or_else(|| format!("retention policy {database}.{policy} no longer exists"))?;
             for time in gaps(known, *time) {
                 is_covered = false;
                 let (database, retention_policy) = (database.clone(), policy.clone());
@@ -38,7 +40,7 @@ pub fn cover(target: &Target, spans: &[Wanted]) -> Result<Data> {
     }
 }
 
-/// The parts of `time` that no live group of the policy has.
+/// Returns the parts of `time` that no live shard group covers.
 fn gaps(policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<TimeRange> {
     let (mut gaps, mut start) = (Vec::new(), time.start);
     for group in policy.groups_in(time) {

@@ -1,5 +1,7 @@
-//! The rows of a group of ours → TSM files of InfluxDB for its one shard. Each field is a key there, and keys ascend in a file with
-//! `#!~#` behind the series: where that is another order than ours, a second file takes what is late.
+//! Converts a Tidemark shard group to the TSM files of one InfluxDB shard.
+//!
+//! InfluxDB sorts a file by `series#!~#field`, which can differ from Tidemark's series order. Out-of-order
+//! series go into another file.
 
 use std::path::{Path, PathBuf};
 
@@ -15,20 +17,20 @@ use crate::influxdb::key;
 use crate::influxdb::tsm_writer::TsmWriter;
 use crate::influxdb::wal::{Arrived, picked};
 
-/// Values held at once: of as many fields as that allows.
+/// Maximum values held in memory, which determines how many fields are read together.
 const VALUES_MAX: u64 = 4 << 20;
 
-/// A file may not have more than 2 GB, its index included.
+/// Leaves space for the index within InfluxDB's file size limit of 2 GB.
 const FILE_BYTES_MAX: u64 = 1_500_000_000;
 
-/// Written at the same time.
+/// Maximum number of output files open at once.
 const PILES_MAX: usize = 8;
 
 fn told(error: tidemark_engine::Error) -> String {
     error.to_string()
 }
 
-/// One of the files read, at a series.
+/// An input file, positioned at a series.
 struct Lane {
     reader: TsmReader<PlainDisk>,
     schema: std::rc::Rc<Schema>,
@@ -52,7 +54,7 @@ impl Lane {
         Ok(())
     }
 
-    /// The fields that the series has values of, by name.
+    /// Returns the fields of the current series, sorted by name.
     fn fields(&self) -> Result<Vec<FieldId>> {
         let mut fields = Vec::new();
         for block in &self.series.blocks {
@@ -78,8 +80,9 @@ impl Types {
             let known = *types.entry_ref(&field.name).or_insert(field.field_type);
             if known != field.field_type {
                 return Err(format!(
-                    "field \"{}\" of measurement \"{}\" has {} and {} values in one shard group, and InfluxDB \
-                     allows one type per shard; delete the values of one type, or use `inspect export`",
+                    "field \"{}\" of measurement \"{}\" has {} and {} values in one shard group, and \
+                     InfluxDB allows one type per shard; delete the values of one type, or use \
+                     `inspect export`",
                     String::from_utf8_lossy(&field.name),
                     String::from_utf8_lossy(measurement),
                     known.name(),
@@ -91,7 +94,7 @@ impl Types {
     }
 }
 
-/// Files under way.
+/// The open output files, each with the last key written to it.
 struct Piles {
     folder: PathBuf,
     begun: u32,
@@ -99,7 +102,8 @@ struct Piles {
 }
 
 impl Piles {
-    /// The file that takes a series whose first key is this; it ends and is replaced where it is full.
+    /// Returns the index of a file that can accept a series starting at `first_key`. Starts a new file if
+    /// that one is full or none fits.
     fn find(&mut self, first_key: &[u8]) -> Result<usize> {
         let fitting = self.open.iter().position(|(_, last)| last.as_slice() < first_key);
         match fitting {
@@ -131,7 +135,7 @@ impl Piles {
 
     fn add(&mut self, at: usize, key: &[u8], arrived: &Arrived) -> Result<()> {
         if !self.open[at].0.add(key, &arrived.times, &arrived.values).map_err(named(&self.folder))? {
-            // As many values of this key as a file can have: the next one has the later times.
+            // The file has reached its block limit for this key, so continue in a new one.
             self.replace(at)?;
             self.open[at].0.add(key, &arrived.times, &arrived.values).map_err(named(&self.folder))?;
         }
@@ -148,7 +152,7 @@ impl Piles {
     }
 }
 
-/// Writes all rows of files of ours, one a shard, into `folder`; how many values they have.
+/// Converts `files`, one per shard, to InfluxDB TSM files in `dir`. Returns the number of values written.
 pub async fn write(disk: &PlainDisk, files: &[String], folder: &Path) -> Result<u64> {
     let mut lanes = Vec::new();
     for file in files {
@@ -190,8 +194,8 @@ pub async fn write(disk: &PlainDisk, files: &[String], folder: &Path) -> Result<
     Ok(written)
 }
 
-/// The values of some fields in the first of these blocks: in all of them, unless they are too many for memory, which only
-/// happens to a field that is alone. Also how many blocks were read.
+/// Reads `fields` from `blocks`, and returns the columns and the number of blocks read. A single field may
+/// stop early to bound memory; several fields are always read completely.
 async fn read(
     reader: &TsmReader<PlainDisk>,
     blocks: &[BlockEntry],
@@ -232,7 +236,7 @@ async fn read(
     Ok((columns.into_iter().map(arrived).collect(), count))
 }
 
-/// The rows that have a value.
+/// Returns the non-null rows of a column.
 fn present(times: &[i64], column: Column) -> Arrived {
     match &column.present {
         None => Arrived { times: times.to_vec(), values: column.data },

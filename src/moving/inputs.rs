@@ -1,5 +1,5 @@
-//! The files and the WAL of a group of shards as one: series by series in the order of the source's keys, each with its fields and
-//! where their values stand, oldest first.
+//! Merges the TSM files and WALs of an InfluxDB shard group into one stream of series, in InfluxDB's key
+//! order. Each series lists its fields and the locations of their values, oldest first.
 
 use std::collections::{HashMap, btree_map};
 use std::fs;
@@ -16,17 +16,17 @@ use crate::influxdb::tsm_writer::TsmWriter;
 use crate::influxdb::wal::{Arrived, Cache, SegmentEnd};
 use crate::influxdb::{Damage, key, tombstone};
 
-/// Memory that a WAL may take; what is longer goes into files first.
+/// Memory limit for WAL contents. Beyond it, they are spilled to temporary TSM files.
 const WAL_BYTES_MAX: usize = 48 << 20;
 
-/// Spans of time, both ends inside, by key.
+/// Deleted time ranges (inclusive) by key.
 type Deleted = HashMap<Vec<u8>, Vec<(i64, i64)>>;
 
-/// What cannot be read of a source, and what its owner should know.
+/// Problems found while reading a source.
 #[derive(Debug, Default)]
 pub struct Findings {
     pub damages: Vec<Damage>,
-    /// What else is missing.
+    /// Data loss other than corruption at a known offset.
     pub lost: Vec<String>,
     pub notes: Vec<String>,
 }
@@ -36,10 +36,10 @@ pub enum Input {
     Wal(Cache),
 }
 
-/// Oldest first.
+/// The TSM files and WAL contents of a shard group, oldest first.
 pub struct Inputs {
     all: Vec<Input>,
-    /// Files made of a WAL; they go with this.
+    /// Temporary files spilled from the WAL, deleted on drop.
     made: Vec<PathBuf>,
 }
 
@@ -52,7 +52,7 @@ impl Drop for Inputs {
 }
 
 impl Inputs {
-    /// `scratch`: how files that are made on the way begin.
+    /// Opens the files and reads the WALs of `shards`. `scratch` is the path prefix for temporary files.
     pub fn open(shards: &[ShardFiles], scratch: &Path, findings: &mut Findings) -> Result<Self> {
         let mut inputs = Self { all: Vec::new(), made: Vec::new() };
         for shard in shards {
@@ -86,7 +86,8 @@ impl Inputs {
             match added {
                 Ok(SegmentEnd::Whole) => {}
                 Ok(SegmentEnd::Torn { offset }) => findings.notes.push(format!(
-                    "{}: the last entry is cut off at byte {offset}, as after a kill: it was not acknowledged",
+                    "{}: the last entry is truncated at byte {offset}, probably by a crash; it was \
+                     not acknowledged",
                     path.display()
                 )),
                 Err((offset, error)) => findings.damages.push(Damage {
@@ -105,7 +106,7 @@ impl Inputs {
         Ok(())
     }
 
-    /// Makes files of a part of the WAL: one, or as many as a key has types in it.
+    /// Writes cached WAL data to TSM files. A key whose type changed needs one file per run of the same type.
     fn put_aside(&mut self, cache: Cache, scratch: &Path) -> Result<()> {
         let parts = cache.keys.values().map(Vec::len).max().unwrap_or(0);
         for part in 0..parts {
@@ -116,7 +117,7 @@ impl Inputs {
                 let Some(arrived) = arrived.get(part) else { continue };
                 let Arrived { times, values } = arrived.in_order();
                 if !writer.add(key, &times, &values).map_err(named(&path))? {
-                    return Err(format!("{}: a WAL with too many values of a series", path.display()));
+                    return Err(format!("{}: the WAL has too many values for one series", path.display()));
                 }
             }
             writer.finish().map_err(named(&path))?;
@@ -134,7 +135,7 @@ impl Inputs {
         self.all.len()
     }
 
-    /// Appends the times of a block.
+    /// Appends the timestamps of a block to `out`.
     pub fn times(
         &self,
         input: usize,
@@ -173,8 +174,8 @@ fn deleted(path: &Path, findings: &mut Findings) -> Result<Deleted> {
         Ok(tombstones) => {
             if tombstones.is_misread {
                 findings.notes.push(format!(
-                    "{}: deletes of a release before 1.4, which later ones do not understand: the server may have shown \
-                     those values again, here they are deleted",
+                    "{}: InfluxDB 1.4 and later ignore this old tombstone format, so the source may \
+                     still show the deleted values; they are not imported",
                     path.display()
                 ));
             }
@@ -185,7 +186,7 @@ fn deleted(path: &Path, findings: &mut Findings) -> Result<Deleted> {
         Err(error) => findings.damages.push(Damage {
             path: path.to_owned(),
             offset: 0,
-            what: format!("{}: what it deletes comes back", error.0),
+            what: format!("{}; the values that this tombstone file deleted will reappear", error.0),
         }),
     }
     Ok(deleted)
@@ -204,7 +205,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Goes to the next key. Behind damage in an index there is none.
+    /// Advances to the next key. A corrupt index ends the cursor.
     fn advance(&mut self, findings: &mut Findings) {
         match self {
             Self::File { keys, is_over } => match keys.next() {
@@ -228,9 +229,9 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Where values of a field stand in one input.
+/// The location of a field's values in one input.
 pub enum Values<'a> {
-    /// Most series of very many have one.
+    /// Blocks in a TSM file. At high cardinality, most series have only one.
     Blocks {
         field_type: FieldType,
         entries: SmallVec<[BlockEntry; 1]>,
@@ -239,7 +240,7 @@ pub enum Values<'a> {
 }
 
 pub struct Part<'a> {
-    /// Number of the input.
+    /// Index of the input.
     pub input: usize,
     pub values: Values<'a>,
 }
@@ -253,10 +254,10 @@ pub struct FieldParts<'a> {
 
 #[derive(Default)]
 pub struct Series<'a> {
-    /// As it was sent.
+    /// The series key as InfluxDB stored it, which may not be canonical.
     pub key: Vec<u8>,
     pub fields: Vec<FieldParts<'a>>,
-    /// Those of series before: their memory serves again.
+    /// Buffers from earlier series, retained for reuse.
     spare: Vec<FieldParts<'a>>,
 }
 
@@ -281,7 +282,7 @@ pub struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Goes to the next series; false at the end.
+    /// Reads the next series into `series`. Returns false at the end.
     pub fn next(&mut self, series: &mut Series<'a>, findings: &mut Findings) -> bool {
         series.clear();
         while let Some(least) = self.cursors.iter().filter_map(Cursor::key).min() {
@@ -297,7 +298,7 @@ impl<'a> Walk<'a> {
                     series.begin_field(field);
                 }
                 None => findings.notes.push(format!(
-                    "left out: a key that names no field, {:?}",
+                    "skipped a key without a field name: {:?}",
                     String::from_utf8_lossy(least)
                 )),
             }
@@ -317,7 +318,7 @@ impl<'a> Walk<'a> {
 }
 
 impl Values<'_> {
-    /// Whether all times lie within `span`.
+    /// Returns whether all timestamps are within `span`.
     pub fn are_within(&self, span: TimeRange) -> bool {
         match self {
             Self::Blocks { entries, .. } => {
@@ -329,7 +330,7 @@ impl Values<'_> {
         }
     }
 
-    /// The type of its last values within `span`, if it has any there.
+    /// Returns the type of the most recently written values within `span`, if there are any.
     pub fn type_within(&self, span: TimeRange) -> Option<FieldType> {
         match self {
             Self::Blocks { field_type, entries } => {

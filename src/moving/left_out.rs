@@ -1,4 +1,4 @@
-//! Values that cannot be taken over, as line protocol with the reason above them: nothing is lost without a word.
+//! Saves values that cannot be imported as line protocol, with the reason in a preceding comment.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -9,7 +9,7 @@ use tidemark_engine::model::Value;
 use super::source::SourceGroup;
 use crate::line_protocol::format::{put_field_key, put_value};
 
-/// A file that begins with the first value.
+/// Writes skipped values to a file, which is created on first use.
 pub struct LeftOut {
     path: PathBuf,
     file: Option<BufWriter<File>>,
@@ -47,7 +47,7 @@ impl LeftOut {
         put_field_key(&mut self.line, field);
         self.line.push(b'=');
         match value {
-            // Line protocol has no word for them.
+            // Line protocol cannot represent NaN or infinity.
             Value::Float(value) if !value.is_finite() => write!(self.line, "{value}")?,
             value => put_value(&mut self.line, value),
         }

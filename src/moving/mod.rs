@@ -1,17 +1,18 @@
-//! Programs that bring data from one server to another: `tidemarkd move-in`, which takes over an InfluxDB 1.x, `move-out`, the way
-//! back, `backup` and `restore`; and `inspect`, which only looks.
+//! The `tidemarkd` tools: `import-influxdb`, `export-influxdb`, `backup`, `restore` and the read-only
+//! `inspect`.
 //!
-//! They are clients of a server that runs, or start one for themselves on the folders of a stopped one; they block, and know
-//! nothing of cores. A move goes group of shards by group of shards:
+//! The tools use blocking I/O and do not depend on the server's per-core runtime. They either connect to a
+//! running server or start a private one on a stopped server's directories. An import processes one shard
+//! group at a time:
 //!
 //! ```text
-//! source.rs   what there is: a server's folders, or backups (archives.rs)
-//! inputs.rs   files and WAL of a group → its series in order, each with its fields
-//! columns.rs  a series → rows
-//! slices.rs   rows → TSM files of ours, one or more for each shard they go to
-//! convert.rs  all of it for one group, read back, compared, and handed over (target.rs)
+//! source.rs   finds the shards in InfluxDB's directories or backups (archives.rs)
+//! inputs.rs   merges a group's TSM files and WAL into a sorted stream of series
+//! columns.rs  converts a series to rows
+//! slices.rs   writes rows to Tidemark TSM files, one or more per target shard
+//! convert.rs  runs these steps, verifies the files, and uploads them (target.rs)
 //! ```
-//! What a group came to is kept on disk (work.rs): a move that was ended anyhow goes on with the next one.
+//! Each result is recorded on disk (work.rs), so an interrupted import can resume.
 
 mod archives;
 mod backup;
@@ -46,10 +47,10 @@ pub use move_in::move_in;
 pub use move_out::move_out;
 pub use restore::restore;
 
-/// Why a move ends early, in a sentence for the operator.
+/// Errors are messages for the operator.
 type Result<T, E = String> = std::result::Result<T, E>;
 
-/// An error with the name of what it is about.
+/// Returns a function that prefixes an error with `path`.
 fn named<E: std::fmt::Display>(path: &std::path::Path) -> impl Fn(E) -> String + '_ {
     move |error| format!("{}: {error}", path.display())
 }

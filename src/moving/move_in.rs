@@ -1,10 +1,11 @@
-//! `tidemarkd move-in`: takes over an InfluxDB 1.x.
+//! `tidemarkd import-influxdb`: imports an InfluxDB 1.x server or backup.
 //!
-//! 1. What there is, and what it will take, is told.
-//! 2. Databases, policies and users come first, then the values, group by group, the newest first. Each goes beneath what the
-//!    server has.
-//! 3. Values beyond the span of their group come last, and so beneath all others.
-//! 4. Continuous queries, subscriptions and retention begin at the end.
+//! 1. Print a summary of the source, with time and space estimates.
+//! 2. Create databases, retention policies and users, then import the shard groups, newest first. Imported
+//!    points never overwrite existing ones.
+//! 3. Import values that are outside their shard group's time range. They come last, so they lose any
+//!    conflict.
+//! 4. Start continuous queries, subscriptions and retention enforcement.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -54,26 +55,26 @@ SOURCE is the folder of a stopped influxd (with meta, data and wal), its configu
 The exit code is 0 when nothing is missing.
 ";
 
-/// What was asked for on the command line.
+/// Command-line options.
 #[derive(Debug, Default)]
 struct Options {
     source: PathBuf,
-    /// Of a stopped server.
+    /// Configuration file of a stopped target server.
     config: Option<PathBuf>,
-    /// Of one that runs, if its host is named.
+    /// Address and credentials of a running target server, if `-host` is set.
     login: Login,
-    /// Where files are made.
+    /// The work directory.
     work: Option<PathBuf>,
-    /// Tells what there is, and ends.
+    /// Print the summary and exit.
     is_plan: bool,
-    /// Takes over databases, policies and users, and no values yet.
+    /// Import only databases, retention policies and users.
     is_catalogue: bool,
-    /// Has what rested begin.
+    /// Start continuous queries, subscriptions and retention after an online import.
     is_finish: bool,
 }
 
 impl Options {
-    /// `None`: help was asked for.
+    /// Parses the arguments. Returns `None` if they request help.
     fn read(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<Option<Self>> {
         let with_value = [&["config", "work"][..], &Login::VALUES].concat();
         let switches = [&["catalogue", "finish", "plan"][..], &Login::SWITCHES].concat();
@@ -81,7 +82,9 @@ impl Options {
             return Ok(None);
         };
         let [source] = flags.places.as_slice() else {
-            return Err("name one SOURCE: the folder of an influxd, or its configuration file".to_owned());
+            return Err(
+                "expected exactly one SOURCE: an InfluxDB directory, configuration file or backup".to_owned()
+            );
         };
         let options = Self {
             source: source.clone(),
@@ -93,16 +96,20 @@ impl Options {
             is_finish: flags.is_on("finish"),
         };
         match options.is_finish && options.login.host.is_empty() {
-            true => Err("-finish needs -host: on a stopped server nothing rests".to_owned()),
+            true => {
+                Err("-finish requires -host; an import into a stopped server finishes automatically"
+                    .to_owned())
+            }
             false => Ok(Some(options)),
         }
     }
 }
 
-/// Where the values that could not be taken over are listed, beside the folder of the move.
+/// Suffix of the file that lists skipped values. The file is created next to the work directory.
 const LEFT_OUT: &str = "left-out.txt";
 
-/// Runs a move to its end. 0: nothing is missing. `found_config`: where the configuration is when none is named.
+/// Runs `import-influxdb` and exits with 0 if nothing is missing. `find_config` locates the default
+/// configuration file.
 pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
     let moved = Options::read(arguments, found_config).and_then(|options| match options {
         Some(options) => run(&options),
@@ -115,13 +122,13 @@ pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            errln!("move-in: {error}");
+            errln!("import-influxdb: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Whether nothing is missing.
+/// Runs the import and returns whether it is complete.
 fn run(options: &Options) -> Result<bool> {
     let source = Source::open(&options.source)?;
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
@@ -159,8 +166,11 @@ fn run(options: &Options) -> Result<bool> {
         let computed_until = if is_beside_writes { now_ns() } else { source.written_at };
         is_whole &= tell(catalogue::finish(&source.catalogue, &target, &work, computed_until)?);
     } else if is_beside_writes {
-        outln!("continuous queries, subscriptions and retention rest until `move-in -finish`");
-        outln!("run it with the same work directory, {}", folder.display());
+        outln!(
+            "continuous queries, subscriptions and retention are paused until you run `import-influxdb \
+             -finish`"
+        );
+        outln!("run it with the same work directory: {}", folder.display());
     }
     if let Some(server) = server {
         server.stop()?;
@@ -168,7 +178,7 @@ fn run(options: &Options) -> Result<bool> {
     if is_whole {
         work.remove()?;
         if !options.is_catalogue && !options.is_finish {
-            outln!("everything is there");
+            outln!("import complete: everything was imported");
         }
     }
     Ok(is_whole)
@@ -178,7 +188,7 @@ fn now_ns() -> i64 {
     chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
 }
 
-/// Shows what became of the catalogue; whether nothing is missing.
+/// Prints the outcome of a metadata step. Returns whether nothing is missing.
 fn tell(outcome: catalogue::Outcome) -> bool {
     outcome.notes.iter().for_each(|note| outln!("note: {note}"));
     outcome.lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
@@ -193,7 +203,7 @@ struct Move<'a> {
 }
 
 impl Move<'_> {
-    /// Steps 2 and 3; whether nothing is missing.
+    /// Imports the schema and all values. Returns whether nothing is missing.
     fn values(&self, is_resting: bool, folder: &Path) -> Result<bool> {
         let before = self.source.fingerprint();
         self.work.begin(self.target.catalogue()?.cluster_id)?;
@@ -219,7 +229,7 @@ impl Move<'_> {
 
         let (strays, data) = self.strays(&done)?;
         if !strays.is_empty() {
-            outln!("values beyond the span of their group:");
+            outln!("importing values outside their shard group's time range:");
             done.extend(self.convert(strays, &data)?);
         }
         let names: Vec<String> = done.iter().map(|(piece, _)| piece.name()).collect();
@@ -230,16 +240,16 @@ impl Move<'_> {
             folder.file_name().unwrap_or_default().to_string_lossy()
         ));
         if let Some(path) = self.work.gather_left_out(&names, &left_out)? {
-            outln!("values that were left out, with the reason: {}", path.display());
+            outln!("skipped values and the reasons are listed in {}", path.display());
         }
         if self.source.fingerprint() != before {
-            outln!("MISSING: the source has changed meanwhile: stop influxd, and move in again");
+            outln!("MISSING: the source changed during the import; stop influxd and run the import again");
             is_whole = false;
         }
         Ok(is_whole)
     }
 
-    /// Pieces for values that lie beyond the span of their group, and groups for them.
+    /// Returns tasks for values outside their shard group's time range, creating target groups as needed.
     fn strays(&self, done: &[(Piece, Record)]) -> Result<(Vec<Piece>, Data)> {
         let mut data = self.target.catalogue()?;
         let mut pieces = Vec::new();
@@ -252,7 +262,9 @@ impl Move<'_> {
             seen.push(group.id);
             loop {
                 let policy = data.retention_policy(&group.database, &group.policy);
-                let policy = policy.ok_or_else(|| format!("{}.{} is gone", group.database, group.policy))?;
+                let policy = policy.ok_or_else(|| {
+                    format!("retention policy {}.{} no longer exists", group.database, group.policy)
+                })?;
                 let covered: Vec<TimeRange> = policy.live_groups().map(|group| group.range()).collect();
                 let Some(timestamp) = uncovered_time(group, self.work, &piece.name(), &covered)? else {
                     let before = TimeRange::new(i64::MIN, group.start);
@@ -274,7 +286,7 @@ impl Move<'_> {
         Ok((pieces, data))
     }
 
-    /// Carries pieces out, several at a time; those that were done before are told from their records.
+    /// Runs tasks in parallel. Tasks that an earlier run completed are loaded from their records.
     fn convert(&self, pieces: Vec<Piece>, data: &Data) -> Result<Vec<(Piece, Record)>> {
         let all = pieces.len();
         let (jobs, waiting) = flume::unbounded();
@@ -289,7 +301,7 @@ impl Move<'_> {
         }
         drop(jobs);
         if !done.is_empty() {
-            outln!("{} of {all} were done before", done.len());
+            outln!("resuming: {} of {all} tasks were already completed", done.len());
         }
         let mut failed = None;
         std::thread::scope(|scope| {
@@ -311,7 +323,7 @@ impl Move<'_> {
                         done.push((piece, record));
                     }
                     Err(error) => {
-                        // What is under way ends; nothing new begins.
+                        // Let running tasks finish, but start no more.
                         drop(waiting.drain());
                         failed.get_or_insert(format!("{}: {error}", piece.group.name()));
                     }
@@ -320,12 +332,12 @@ impl Move<'_> {
         });
         match failed {
             None => Ok(done),
-            Some(error) => Err(format!("{error}\nthe same command goes on where this one ended")),
+            Some(error) => Err(format!("{error}\nrun the same command again to resume")),
         }
     }
 }
 
-/// What a group has within `time`, by the server's groups.
+/// Returns one task for each target shard group that overlaps `time`.
 fn pieces_within(group: &SourceGroup, policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<Piece> {
     if group.files().next().is_none() {
         return Vec::new();

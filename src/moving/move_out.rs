@@ -1,5 +1,5 @@
-//! `tidemarkd move-out`: the way back, of a stopped server or of a backup. Writes a folder that influxd 1.x starts on: `meta/meta.db`, and a TSM file or more for each
-//! shard. It makes all else itself.
+//! `tidemarkd export-influxdb`: converts a stopped server or a backup to an InfluxDB 1.x directory. It writes
+//! `meta/meta.db` and the TSM files of each shard; influxd rebuilds everything else.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -38,10 +38,10 @@ FOLDER is new, or empty. influxd starts on it with [meta] dir = FOLDER/meta, [da
             Of a backup instead, which `tidemarkd backup` has written: of a cluster it has everything.
 ";
 
-/// The cost of a bcrypt hash that influxd makes.
+/// The bcrypt cost that influxd uses.
 const BCRYPT_COST: u32 = 10;
 
-/// Runs it to its end.
+/// Runs `export-influxdb` and exits with 0 if nothing is missing.
 pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
     let flags = match Flags::read(arguments, &["config", "backup"], &[]) {
         Ok(Some(flags)) => flags,
@@ -52,7 +52,7 @@ pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> 
         Err(error) => return failed(&error),
     };
     let [folder] = flags.places.as_slice() else {
-        return failed("name one FOLDER, which is new or empty");
+        return failed("expected exactly one output directory, which must be new or empty");
     };
     let moved = match flags.path("backup") {
         Some(backup) => of_backup(&backup, folder),
@@ -66,23 +66,26 @@ pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> 
 }
 
 fn failed(error: &str) -> ExitCode {
-    errln!("move-out: {error}");
+    errln!("export-influxdb: {error}");
     ExitCode::FAILURE
 }
 
-/// Whether nothing is missing.
+/// Exports a stopped single-node server. Returns whether the export is complete.
 fn of_server(folder: &Path, config_path: Option<&Path>) -> Result<bool> {
     refuse_full(folder)?;
     let config = Effective::load(config_path, |name| std::env::var(name).ok());
     let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
     let known = block_on(stopped::read(PlainDisk::new(&*config.meta.dir), "journal"));
     if known.data.nodes.len() > 1 {
-        return Err("this node has a part of a cluster's data: copy all of it with `tidemarkd backup -host HOST:PORT COPY`, then \
-                    `tidemarkd move-out -backup COPY FOLDER`"
-            .to_owned());
+        return Err(
+            "this node holds only part of the cluster's data; run `tidemarkd backup -host HOST:PORT \
+             COPY`, then `tidemarkd export-influxdb -backup COPY DIR`"
+                .to_owned(),
+        );
     }
     let work = Work::open(&config.data.dir.join("move-out"))?;
-    // Its start reads the WAL, and what that has goes into files: at its end there may be no time for very much.
+    // Replay the WAL and snapshot each shard explicitly, because shutdown may not have time to flush a large
+    // cache.
     let (server, connection) = OwnServer::start(config_path, &config, work.path())?;
     let target = Target { connection };
     let data = target.catalogue()?;
@@ -99,7 +102,7 @@ fn of_backup(backup: &Path, folder: &Path) -> Result<bool> {
     refuse_full(folder)?;
     let data = catalogue_of(backup)?;
     let is_whole = has_all(backup, &data);
-    // The backup stays as it is: what is made on the way stands beside the result.
+    // Put temporary files in the output directory, so that the backup is not modified.
     create_output(folder)?;
     let work = Work::open(&folder.join("on-the-way"))?;
     write(&data, backup, work.path(), folder)?;
@@ -115,7 +118,7 @@ fn refuse_full(folder: &Path) -> Result<()> {
     if is_empty { Ok(()) } else { Err(format!("{} is not empty", folder.display())) }
 }
 
-/// Creates the output directory with private `meta` and `data` subdirectories. Returns who is to own them.
+/// Creates the output directory with private `meta` and `data` subdirectories. Returns their intended owner.
 fn create_output(folder: &Path) -> Result<Option<Owner>> {
     folder.parent().map_or(Ok(None), create_folder).map_err(named(folder))?;
     let owner = Owner::of(folder);
@@ -126,8 +129,8 @@ fn create_output(folder: &Path) -> Result<Option<Owner>> {
     Ok(owner)
 }
 
-/// Returns the name of a database or retention policy as a directory name. The server refuses names that are
-/// paths, but a corrupt backup may have one, which would lead out of the output directory.
+/// Validates a database or retention policy name for use as a directory name. The server rejects names that
+/// are paths, but a corrupt backup may contain one that escapes the output directory.
 fn directory_name(name: &str) -> Result<&str> {
     match Path::new(name).components().next() {
         Some(Component::Normal(first)) if first == name => Ok(name),
@@ -145,16 +148,14 @@ fn write(data: &Data, root: &Path, scratch: &Path, folder: &Path) -> Result<()> 
     let (catalogue, locked_out) = catalogue(data)?;
     write_private(&folder.join("meta/meta.db"), &catalogue.to_bytes())?;
     if !locked_out.is_empty() {
-        outln!(
-            "influxd cannot check the passwords that these users got here, set new ones: {}",
-            locked_out.join(", ")
-        );
+        outln!("influxd cannot verify the passwords of these users; set new ones: {}", locked_out.join(", "));
     }
     owner.map_or(Ok(()), |owner| owner.take_all(folder)).map_err(named(folder))
 }
 
-/// A file or more for each group that has values, one group after the other; how many values each policy has. `root` holds the shards
-/// as a server's data folder does; in `scratch` below it files are made on the way.
+/// Writes InfluxDB TSM files for each shard group and returns the value count of each retention policy.
+/// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
+/// to `root`.
 pub fn write_values(
     data: &Data,
     root: &Path,
@@ -191,7 +192,7 @@ pub fn write_values(
     Ok(all)
 }
 
-/// The catalogue in their words, and the users whose password influxd cannot check.
+/// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
 pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
     let mut locked_out = Vec::new();
     let mut users = Vec::new();
@@ -200,7 +201,7 @@ pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
             true => user.hash.clone(),
             false => {
                 locked_out.push(user.name.clone());
-                // Of a password that nobody knows.
+                // Hash a random password, which locks the account.
                 let unknown: [u8; 32] = std::array::from_fn(|_| fresh_byte());
                 bcrypt::hash(unknown.map(|byte| byte | 1), BCRYPT_COST).map_err(|error| error.to_string())?
             }
@@ -244,13 +245,13 @@ pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
     Ok((catalogue, locked_out))
 }
 
-/// A byte of the standard library's random keys.
+/// Returns a random byte derived from the standard library's hash keys.
 fn fresh_byte() -> u8 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(0) as u8
 }
 
-/// A group has one shard there, which gets the group's number.
+/// Converts a retention policy. Each shard group gets a single shard with the group's id.
 fn policy_of(policy: &crate::meta::RetentionPolicyInfo) -> theirs::Policy {
     let groups = policy.live_groups().map(|group| theirs::Group {
         id: group.id.0,

@@ -1,7 +1,9 @@
-//! A server for the length of a move, on the folders of one that is stopped: it serves nobody but a Unix socket in a folder that
-//! only its user may enter. It ends with its owner, however that ends, and runs as the user whose the data is.
+//! A temporary server that a tool runs on a stopped server's directories. It listens only on a Unix socket in
+//! a private directory, runs as the owner of the data, and exits when its parent does, even if the parent is
+//! killed.
 //!
-//! The path of a socket has 107 bytes at most, and a data folder may have more: both sides reach it through an open folder.
+//! Socket paths are limited to 107 bytes and the data directory's path may be longer, so both processes reach
+//! the socket through a directory file descriptor.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::fd::AsRawFd;
@@ -18,27 +20,28 @@ use crate::shell::connection::{Address, Connection, Target};
 
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// A stop writes the caches; one that takes longer is not waited for.
+/// Time allowed for shutdown, which flushes the caches.
 const STOP_MAX: Duration = Duration::from_secs(60);
 
-/// The server of a move that was killed a moment ago may still hold the folders.
+/// Time to wait for the directory lock, which the server of a recently killed run may still hold.
 const HELD_MAX: Duration = Duration::from_secs(10);
 const HELD: &str = "in use by another process";
 
-/// Of a log, what is shown when the server does not start.
+/// Number of log lines shown if the server fails to start.
 const LINES_SHOWN: usize = 5;
 
 pub struct OwnServer {
     child: Child,
-    /// With the socket.
+    /// The directory that contains the socket.
     folder: PathBuf,
-    /// The same, as long as somebody may connect.
+    /// Keeps the socket directory open, because clients connect through this descriptor.
     _open: File,
     log: PathBuf,
 }
 
 impl OwnServer {
-    /// Starts it with a configuration, which was read from `path`, and waits until it serves. Its log goes to a file in `work`.
+    /// Starts the server and waits until it responds. `config` must have been loaded from `path`. The server
+    /// logs to a file in `work`.
     pub fn start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
         let begun = Instant::now();
         loop {
@@ -53,12 +56,13 @@ impl OwnServer {
 
     fn try_to_start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
         let (folder, log) = (work.join("server"), work.join("server.log"));
-        // What a killed one has left.
+        // Clean up after a killed run.
         remove_socket_directory(&folder);
         DirBuilder::new().mode(0o700).create(&folder).map_err(named(&folder))?;
         let open = File::open(&folder).map_err(named(&folder))?;
         let file = File::create(&log).map_err(named(&log))?;
-        let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
+        let program = std::env::current_exe()
+            .map_err(|error| format!("failed to locate the tidemarkd executable: {error}"))?;
         let mut command = Command::new(program);
         if let Some(owner) = Owner::of(&config.data.dir) {
             owner.take(&folder).and_then(|()| owner.take(&log)).map_err(named(work))?;
@@ -69,7 +73,7 @@ impl OwnServer {
             command.arg("-config").arg(path);
         }
         let both = file.try_clone().map_err(named(&log))?;
-        // The open folder is its descriptor 0.
+        // Pass the socket directory as file descriptor 0.
         let at = open.try_clone().map_err(named(&folder))?;
         command.stdin(at).stdout(file).stderr(both);
         end_with_this_process(&mut command);
@@ -98,40 +102,44 @@ impl OwnServer {
     fn last_words(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        format!("the server does not start:\n{}", lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n"))
+        format!(
+            "the server failed to start:\n{}",
+            lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n")
+        )
     }
 
-    /// Ends it in order.
+    /// Shuts the server down gracefully.
     pub fn stop(mut self) -> Result<()> {
-        // SAFETY: a signal to a child that has not been waited for.
+        // SAFETY: the child has not been reaped, so its pid is still valid.
         unsafe { libc::kill(self.child.id() as i32, libc::SIGTERM) };
         let asked = Instant::now();
         while asked.elapsed() < STOP_MAX {
             match self.child.try_wait() {
                 Ok(Some(status)) if status.success() => return Ok(()),
                 Ok(Some(status)) => {
-                    return Err(format!("the server ended with {status}: {}", self.log.display()));
+                    return Err(format!("the server exited with {status}; see {}", self.log.display()));
                 }
                 _ => std::thread::sleep(LOOK_EVERY),
             }
         }
-        Err("the server does not end".to_owned())
+        Err("timed out waiting for the server to stop".to_owned())
     }
 }
 
-/// The server asks for the same, since a program with capabilities forgets it; but its owner may be killed before it gets that far.
+/// Makes the kernel kill the child when its parent exits. The server requests this again, because executing a
+/// binary with capabilities clears the setting, but the parent could die before then.
 fn end_with_this_process(command: &mut Command) {
     let this = std::process::id();
     let tie = move || {
-        // SAFETY: it takes a number and changes nothing else.
+        // SAFETY: this `prctl` takes only an integer and accesses no memory.
         unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
         if parent_id() == this { Ok(()) } else { Err(std::io::Error::from_raw_os_error(libc::ESRCH)) }
     };
-    // SAFETY: two system calls, which take no lock and no memory.
+    // SAFETY: the closure makes two system calls and neither locks nor allocates.
     unsafe { command.pre_exec(tie) };
 }
 
-/// The socket in the folder that a process has open under this number.
+/// Returns the path of the socket in the directory with this file descriptor.
 fn socket_in(folder: i32) -> PathBuf {
     format!("/proc/self/fd/{folder}/socket").into()
 }
@@ -159,8 +167,11 @@ mod tests {
     fn a_child_ends_with_who_started_it_before_it_has_done_anything_itself() {
         let mut command = Command::new("sleep");
         end_with_this_process(command.arg("10"));
-        // To the kernel the parent is the thread.
-        let child = std::thread::spawn(move || command.spawn()).join().expect("it ends");
-        assert_eq!(child.expect("it starts").wait().expect("it ends").signal(), Some(libc::SIGKILL));
+        // The kernel treats the spawning thread as the parent.
+        let child = std::thread::spawn(move || command.spawn()).join().expect("join the thread");
+        assert_eq!(
+            child.expect("spawn the child").wait().expect("wait for the child").signal(),
+            Some(libc::SIGKILL)
+        );
     }
 }

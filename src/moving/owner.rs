@@ -1,11 +1,11 @@
-//! Whose the files are: a command that is run as root leaves nothing in a service's folder that the service cannot open.
+//! File ownership. A tool that runs as root must not leave files that the service cannot open.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
-/// Somebody who is not root.
+/// A non-root user and group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
     pub user: u32,
@@ -13,7 +13,8 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Who gets what is made in a folder, there or not yet. `None`: whoever runs this command.
+    /// Returns the owner for new files in a directory, which need not exist yet. Returns `None` if they
+    /// should belong to the current user.
     pub fn of(folder: &Path) -> Option<Self> {
         let is_root = fs::metadata("/proc/self").is_ok_and(|about| about.uid() == 0);
         let folder = std::path::absolute(folder).ok()?;
@@ -25,7 +26,7 @@ impl Owner {
         lchown(path, Some(self.user), Some(self.group))
     }
 
-    /// A folder with all that is in it.
+    /// Changes the owner of a directory and everything in it.
     pub fn take_all(self, path: &Path) -> io::Result<()> {
         if fs::symlink_metadata(path)?.is_dir() {
             for entry in fs::read_dir(path)? {
@@ -36,7 +37,7 @@ impl Owner {
     }
 }
 
-/// As [`fs::create_dir_all`]; new folders are of whom the one around them is.
+/// Works like [`fs::create_dir_all`], but gives new directories the owner of their nearest existing ancestor.
 pub fn create_folder(folder: &Path) -> io::Result<Option<Owner>> {
     let owner = Owner::of(folder);
     let new: Vec<&Path> = folder.ancestors().take_while(|path| !path.exists()).collect();

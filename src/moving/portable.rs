@@ -1,5 +1,5 @@
-//! A backup as `influxd restore -portable` takes it: `TIME.manifest` (JSON), `TIME.meta`, and `TIME.s<shard>.tar.gz` for each shard
-//! that has values.
+//! Writes a backup for `influxd restore -portable`: `TIME.manifest` (JSON), `TIME.meta`, and
+//! `TIME.s<shard>.tar.gz` for each non-empty shard.
 
 use std::fs;
 use std::io::{self, BufWriter, Write};
@@ -16,7 +16,8 @@ use super::{Result, named};
 use crate::influxdb::catalogue::PortableCatalogue;
 use crate::meta::Data;
 
-/// Writes what a copy of ours has into `folder`; the users whose password influxd cannot check.
+/// Converts a native backup to a portable one in `dir`. Returns the users whose passwords influxd cannot
+/// verify.
 pub fn write(data: &Data, copy: &Path, folder: &Path) -> Result<Vec<String>> {
     let unpacked = copy.join("influxdb");
     write_values(data, copy, ".", &unpacked)?;
@@ -72,7 +73,7 @@ fn unused_time(folder: &Path) -> Result<String> {
     }
 }
 
-/// Packs a shard's files under their place; the bytes before they are compressed.
+/// Archives a shard's files under `prefix`. Returns the uncompressed size.
 fn archive(shard: &Path, place: &str, path: &Path) -> io::Result<u64> {
     let file = private_file().create_new(true).open(path)?;
     let zipped = GzEncoder::new(BufWriter::new(file), Compression::fast());

@@ -1,4 +1,4 @@
-//! What the person at the terminal sees.
+//! Progress and summary output of an import.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,16 +7,16 @@ use super::source::{Source, SourceGroup};
 use super::survey::{Survey, survey};
 use super::work::{Moved, Record};
 
-/// Values of one core in a second, at least: what is told beforehand is rather too long.
+/// A conservative import rate per core, so that the time estimate errs on the long side.
 const VALUES_PER_SECOND: u64 = 8_000_000;
 
-/// Bytes of a value in files of InfluxDB, about.
+/// Approximate size of a value in InfluxDB's TSM files.
 const VALUE_BYTES: u64 = 4;
 
-/// New files take less than this part of the old ones' bytes.
+/// The new files are expected to be at least this many times smaller than the source.
 const ROOM_PART: u64 = 2;
 
-/// Before anything is written.
+/// Prints the contents of the source, with time and space estimates.
 pub fn plan(source: &Source, room: Option<u64>, workers: usize) {
     let catalogue = &source.catalogue;
     outln!("{} databases, {} users", catalogue.databases.len(), catalogue.users.len());
@@ -27,32 +27,32 @@ pub fn plan(source: &Source, room: Option<u64>, workers: usize) {
             let groups = source.groups.iter().filter(of_policy);
             let (count, bytes) =
                 groups.fold((0, 0), |(count, bytes), group| (count + 1, bytes + group.bytes()));
-            outln!("  {}.{}: {count} groups of shards, {}", database.name, policy.name, size(bytes));
+            outln!("  {}.{}: {count} shard groups, {}", database.name, policy.name, size(bytes));
         }
     }
     let bytes: u64 = source.groups.iter().map(SourceGroup::bytes).sum();
     let Survey { values, damages } = survey(&source.groups);
-    // Of archives only the bytes are known.
+    // Archives are not scanned, so estimate from their size.
     let values = if values == 0 { bytes / VALUE_BYTES } else { values };
     let seconds = values / VALUES_PER_SECOND / workers.max(1) as u64;
-    let room = room.map_or_else(String::new, |room| format!(", {} are free", size(room)));
+    let room = room.map_or_else(String::new, |room| format!(" ({} free)", size(room)));
     outln!(
-        "about {values} values in {}: the new files take up to {}{room}; about {}",
+        "about {values} values in {}; needs up to {} of disk space{room}; estimated time: {}",
         size(bytes),
         size(bytes / ROOM_PART),
         time(Duration::from_secs(seconds + 1))
     );
-    damages.iter().for_each(|damage| outln!("damaged: {damage}"));
+    damages.iter().for_each(|damage| outln!("corrupt: {damage}"));
     source.notes.iter().for_each(|note| outln!("note: {note}"));
 }
 
-/// A group is done.
+/// Prints a progress line for a completed task.
 pub fn progress(done: usize, all: usize, group: &SourceGroup, record: &Record, took: Duration) {
     let values: u64 = record.measurements.iter().map(|moved| moved.values).sum();
     outln!("[{done}/{all}] {}: {values} values in {}", group.name(), time(took));
 }
 
-/// Sums up by measurement what the pieces came to, and says what is missing; whether anything is.
+/// Prints per-measurement totals, notes and losses. Returns whether anything is missing or was skipped.
 pub fn table(records: &[(SourceGroup, Record)]) -> bool {
     let mut all: BTreeMap<(String, String, String), Moved> = BTreeMap::new();
     for (group, record) in records {
@@ -64,13 +64,7 @@ pub fn table(records: &[(SourceGroup, Record)]) -> bool {
             sum.sum = sum.sum.wrapping_add(moved.sum);
         }
     }
-    outln!(
-        "\n{:>15} {:>15} {:>10}  {:16}  measurement",
-        "values there",
-        "values here",
-        "left out",
-        "checksum"
-    );
+    outln!("\n{:>15} {:>15} {:>10}  {:16}  measurement", "source values", "imported", "skipped", "checksum");
     for ((database, policy, measurement), moved) in &all {
         outln!(
             "{:>15} {:>15} {:>10}  {:016x}  {database}.{policy}.{measurement}",
@@ -82,7 +76,7 @@ pub fn table(records: &[(SourceGroup, Record)]) -> bool {
     }
     let values: u64 = all.values().map(|moved| moved.values).sum();
     let left_out: u64 = all.values().map(|moved| moved.left_out).sum();
-    outln!("{:>15} {values:>15} {left_out:>10}  {:16}  in all", values + left_out, "");
+    outln!("{:>15} {values:>15} {left_out:>10}  {:16}  total", values + left_out, "");
     let mut told: Vec<&String> = records.iter().flat_map(|(_, record)| &record.notes).collect();
     told.sort();
     told.dedup();
@@ -94,7 +88,7 @@ pub fn table(records: &[(SourceGroup, Record)]) -> bool {
     left_out > 0 || !lost.is_empty()
 }
 
-/// Bytes in a unit that suits them.
+/// Formats a byte count with a suitable unit.
 pub fn size(bytes: u64) -> String {
     match bytes {
         ..10_000 => format!("{bytes} bytes"),

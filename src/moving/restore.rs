@@ -1,5 +1,5 @@
-//! `tidemarkd restore`: brings a backup into a server, new or running. Shards whose hashes are divided as there go over as they are;
-//! else their rows are dealt out anew.
+//! `tidemarkd restore`: restores a backup into a stopped or running server. If the target shard group has the
+//! same time range and shard count, files are uploaded unchanged. Otherwise the rows are repartitioned.
 
 use std::collections::HashMap;
 use std::fs;
@@ -54,7 +54,7 @@ pub fn restore(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
     }
 }
 
-/// Names that were chosen; empty: all, or as they are.
+/// The database and retention policy to restore (empty for all), and their new names (empty to keep them).
 struct Names {
     database: String,
     new_database: String,
@@ -72,7 +72,7 @@ impl Names {
         };
         let lacks = |new: &str, old: &str| !new.is_empty() && old.is_empty();
         if lacks(&names.new_database, &names.database) || lacks(&names.new_policy, &names.policy) {
-            return Err("-newdb needs -database, and -newrp needs -retention".to_owned());
+            return Err("-newdb requires -database, and -newrp requires -retention".to_owned());
         }
         Ok(names)
     }
@@ -85,13 +85,13 @@ impl Names {
         if self.new_policy.is_empty() { &policy.name } else { &self.new_policy }
     }
 
-    /// Whether everything is brought back under its own name.
+    /// Returns whether all databases are restored, under their original names.
     fn are_all(&self) -> bool {
         self.database.is_empty()
     }
 }
 
-/// Whether nothing is missing.
+/// Runs the restore and returns whether the backup was complete.
 fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bool> {
     let own = ["config", "database", "db", "newdb", "retention", "rp", "newrp"];
     let Some(flags) = Flags::read(arguments, &[&own[..], &Login::VALUES].concat(), &Login::SWITCHES)? else {
@@ -99,7 +99,7 @@ fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bo
         return Ok(true);
     };
     let [folder] = flags.places.as_slice() else {
-        return Err("name one FOLDER with a backup".to_owned());
+        return Err("expected exactly one backup directory".to_owned());
     };
     let names = Names::of(&flags)?;
     let mut source = catalogue_of(folder)?;
@@ -153,7 +153,7 @@ impl Restore<'_> {
         })
     }
 
-    /// Databases, policies and users; those that are there stay as they are.
+    /// Creates the databases, retention policies and users that do not exist yet.
     fn catalogue(&self) -> Result<()> {
         let known = self.target.catalogue()?;
         for database in &self.source.databases {
@@ -209,12 +209,13 @@ impl Restore<'_> {
         for (database, policy) in self.policies() {
             let (in_database, in_policy) = (self.names.database(database), self.names.policy(policy));
             let there = data.retention_policy(in_database, in_policy);
-            let there = there.ok_or_else(|| format!("{in_database}.{in_policy} is gone"))?;
+            let there = there
+                .ok_or_else(|| format!("retention policy {in_database}.{in_policy} no longer exists"))?;
             for group in policy.live_groups() {
                 for to in there.groups_in(group.range()) {
                     self.group(group, to)?;
                 }
-                outln!("{in_database}.{in_policy}: group {} is there", group.id);
+                outln!("{in_database}.{in_policy}: restored shard group {}", group.id);
             }
         }
         Ok(())
@@ -222,15 +223,15 @@ impl Restore<'_> {
 
     fn group(&self, from: &ShardGroupInfo, to: &Arc<ShardGroupInfo>) -> Result<()> {
         let disk = PlainDisk::new(self.folder);
-        // The same spans of time and of hashes: files go over as they are.
+        // With the same time range and hash partitioning, files can be uploaded unchanged.
         let is_alike = from.range() == to.range() && from.shards.len() == to.shards.len();
         for (at, shard) in from.shards.iter().enumerate() {
             let own = shard_folder(from, shard);
             if !self.folder.join(&own).join(MANIFEST).is_file() {
-                // It was told of before.
+                // `check_complete` has already reported this shard.
                 continue;
             }
-            // An absolute path leads out of the backup, which nobody writes to.
+            // Use an absolute path so that the merged file is written outside the backup.
             let made = std::path::absolute(self.work.path().join(format!("whole-{}.tsm", shard.id)));
             let made = made.map_err(named(self.work.path()))?.to_string_lossy().into_owned();
             let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
@@ -252,7 +253,7 @@ impl Restore<'_> {
         self.target.send(to, &to.shards[shard], name, path)
     }
 
-    /// Deals the rows of a file out to the shards of a group.
+    /// Repartitions a file's rows across the shards of `to` and uploads them.
     fn deal(&self, disk: &PlainDisk, file: &str, to: &ShardGroupInfo, name: &str) -> Result<()> {
         let mut slices = Slices::new(PlainDisk::new(self.work.path()), name, to.shards.len());
         block_on(deal_rows(disk, file, to.range(), &mut slices))?;
@@ -264,7 +265,7 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Continuous queries and subscriptions, where everything comes back under its own name.
+    /// Creates continuous queries and subscriptions. Does nothing unless all databases are restored.
     fn what_acts_by_itself(&self) -> Result<()> {
         if !self.names.are_all() {
             return Ok(());

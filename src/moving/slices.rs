@@ -1,7 +1,7 @@
-//! Rows → TSM files of ours: at least one for each shard that gets any.
+//! Writes rows to Tidemark TSM files, at least one for each shard that receives rows.
 //!
-//! A file wants its series in the order of their keys. A source mostly gives them so; where it does not (`t=a!b` comes before `t=a`
-//! there, and a key may have been sent in another form than the canonical one), what is late goes into a second file.
+//! A file needs its series in key order. The source mostly provides that order, but InfluxDB sorts `t=a!b`
+//! before `t=a`, and its keys may not be canonical. Out-of-order series go into another file.
 
 use smallvec::SmallVec;
 use tidemark_engine::codec::Temperature;
@@ -12,21 +12,21 @@ use tidemark_engine::tsm::{FieldId, TsmWriter};
 use super::Result;
 use crate::meta::data::shard_position;
 
-/// Of rows with so many the fields need no allocation.
+/// Rows with up to this many fields need no heap allocation.
 pub const FIELDS: usize = 8;
 
-/// Files of a shard that are written at the same time. What fits into none begins another in the place of the first.
+/// Maximum open files per shard. If a series fits none of them, the first is finished and replaced.
 const PILES_MAX: usize = 4;
 
-/// Memory of a writer, mostly for the tags of its series, from which on its file ends and the next one begins.
+/// A file is finished once its writer uses more memory than this, mostly for series tags.
 const WRITER_BYTES_MAX: usize = 24 << 20;
 
 pub struct Slices {
     disk: PlainDisk,
-    /// How the names of its files begin.
+    /// Prefix of the file names.
     name: String,
     shards: Vec<Vec<Pile>>,
-    /// The shard and the pile of the series under way.
+    /// Indexes of the shard and the open file for the current series.
     at: (usize, usize),
     files: Vec<SliceFile>,
     begun: usize,
@@ -43,7 +43,7 @@ struct Pile {
 pub struct SliceFile {
     pub shard: usize,
     pub name: String,
-    /// Of two files with the same series, the later one holds.
+    /// Creation order. If two files contain the same point, the later file wins.
     pub number: usize,
 }
 
@@ -57,7 +57,7 @@ impl Slices {
         Self { disk, name: name.to_owned(), shards, at: (0, 0), files: Vec::new(), begun: 0 }
     }
 
-    /// Begins a series.
+    /// Starts a new series.
     pub async fn begin(&mut self, key: &[u8], hash: u64) -> Result<()> {
         let shard = shard_position(hash, self.shards.len());
         let fitting = self.shards[shard].iter().position(|pile| pile.last_key.as_slice() < key);
@@ -83,7 +83,7 @@ impl Slices {
         pile.writer.begin_series(key).map_err(told)
     }
 
-    /// Adds rows to the series under way.
+    /// Appends rows to the current series.
     pub async fn write(&mut self, times: &[i64], columns: &[(&[u8], FieldType, &Column)]) -> Result<()> {
         let writer = &mut self.shards[self.at.0][self.at.1].writer;
         let columns: SmallVec<[(FieldId, &Column); FIELDS]> = columns
@@ -102,14 +102,14 @@ impl Slices {
     }
 
     async fn finish_pile(&mut self, pile: Pile) -> Result<()> {
-        // No versions: what a server has is newer.
+        // Write no versions, so that existing points on the server win.
         if pile.writer.finish((0, 0), (0, 0)).await.map_err(told)?.is_some() {
             self.files.push(pile.file);
         }
         Ok(())
     }
 
-    /// Ends all files; the newest first, as each is to go beneath those before it.
+    /// Finishes all files and returns them newest first, because an upload never overwrites earlier uploads.
     pub async fn finish(mut self) -> Result<Vec<SliceFile>> {
         for pile in std::mem::take(&mut self.shards).into_iter().flatten() {
             self.finish_pile(pile).await?;

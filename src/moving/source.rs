@@ -1,5 +1,5 @@
-//! What there is to be moved: the folders of an InfluxDB 1.x that is stopped, found by the folder that holds them or by its
-//! configuration.
+//! Discovers the data to import from a stopped InfluxDB 1.x, given its root directory, its configuration
+//! file, or a directory of backups.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,19 +13,19 @@ use super::archives::{self, Backups};
 use super::{Result, named};
 use crate::influxdb::catalogue::{Catalogue, Group};
 
-/// Everything a move needs to know of it.
+/// The metadata and shard files of an import source.
 pub struct Source {
     pub catalogue: Catalogue,
     pub groups: Vec<SourceGroup>,
-    /// What its owner should know, in sentences.
+    /// Notes for the operator.
     pub notes: Vec<String>,
-    /// What should be there and is not.
+    /// Messages about files that should exist but do not.
     pub missing: Vec<String>,
-    /// When something was last written there, ns.
+    /// The latest modification time of any shard file, in Unix nanoseconds.
     pub written_at: i64,
 }
 
-/// A group of shards with its files.
+/// An InfluxDB shard group and its files.
 #[derive(Debug, Clone)]
 pub struct SourceGroup {
     pub database: String,
@@ -36,16 +36,16 @@ pub struct SourceGroup {
     pub shards: Vec<ShardFiles>,
 }
 
-/// The files of a shard, each kind in the order of age.
+/// The files of a shard. Each list is ordered oldest first.
 #[derive(Debug, Clone, Default)]
 pub struct ShardFiles {
     pub tsm: Vec<PathBuf>,
     pub wal: Vec<PathBuf>,
-    /// Of backups, instead of both.
+    /// Backup archives, which replace `tsm` and `wal` when the source is a backup.
     pub archives: Vec<PathBuf>,
 }
 
-/// Where a server keeps what.
+/// InfluxDB's storage directories.
 struct Folders {
     meta: PathBuf,
     data: PathBuf,
@@ -66,12 +66,12 @@ impl SourceGroup {
         self.shards.iter().flat_map(|shard| shard.tsm.iter().chain(&shard.wal).chain(&shard.archives))
     }
 
-    /// Bytes of its files.
+    /// Returns the total size of the group's files.
     pub fn bytes(&self) -> u64 {
         self.files().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum()
     }
 
-    /// A number that changes when any of its files does.
+    /// Returns a hash of the paths, sizes and modification times of the group's files.
     pub fn fingerprint(&self) -> u64 {
         let mut text = Vec::new();
         for path in self.files().cloned().chain(self.shards.iter().flat_map(ShardFiles::tombstones)) {
@@ -87,7 +87,7 @@ impl SourceGroup {
 
 impl ShardFiles {
     pub fn tombstones(&self) -> impl Iterator<Item = PathBuf> {
-        // Also of one that ends in `.tsm.bad`.
+        // Cut at the first dot, which also handles `.tsm.bad`.
         self.tsm.iter().map(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             path.with_file_name(format!("{}.tombstone", name.split('.').next().unwrap_or_default()))
@@ -124,9 +124,7 @@ impl Source {
         }
         for ((database, policy, shard), files) in found {
             if !files.tsm.is_empty() || !files.wal.is_empty() {
-                notes.push(format!(
-                    "left out: {database}/{policy}/{shard}, a shard that meta.db does not know"
-                ));
+                notes.push(format!("skipped shard {database}/{policy}/{shard}, which is not in meta.db"));
             }
         }
         Ok(Self::with(catalogue, groups, notes, Vec::new()))
@@ -156,14 +154,14 @@ impl Source {
         notes: Vec<String>,
         missing: Vec<String>,
     ) -> Self {
-        // The newest first: they are asked for most.
+        // Import the newest groups first, because they are queried most.
         groups.sort_by_key(|group| std::cmp::Reverse(group.start));
         let files = groups.iter().flat_map(SourceGroup::files);
         let written = files.filter_map(|path| Some(modified_ns(&fs::metadata(path).ok()?))).max();
         Self { catalogue, groups, notes, missing, written_at: written.unwrap_or(0) }
     }
 
-    /// Whether the files are still what they were.
+    /// Returns a hash that changes if any source file changes.
     pub fn fingerprint(&self) -> u64 {
         self.groups.iter().fold(0, |sum, group| sum.wrapping_mul(31).wrapping_add(group.fingerprint()))
     }
@@ -191,15 +189,16 @@ impl Folders {
         let below = |name: &str| path.join(name);
         if !below("meta/meta.db").is_file() {
             return Err(format!(
-                "{} has no meta/meta.db and no backup: name the folder of an InfluxDB 1.x, its configuration file, or a folder \
-                 with backups",
+                "{} contains neither meta/meta.db nor a backup; specify an InfluxDB 1.x directory, \
+                 its configuration file, or a backup directory",
                 path.display()
             ));
         }
         Ok(Self { meta: below("meta"), data: below("data"), wal: below("wal") })
     }
 
-    /// As a configuration says, and the environment of this program, which a server would listen to as well.
+    /// Reads the directories from an InfluxDB configuration file. Environment variables override it, as in
+    /// influxd.
     fn configured(path: &Path) -> Result<Self> {
         let text = fs::read_to_string(path).map_err(named(path))?;
         let table: toml::Table = text.parse().map_err(named(path))?;
@@ -209,7 +208,7 @@ impl Folders {
             let written = || Some(table.get(section)?.as_table()?.get(key)?.as_str()?.to_owned());
             set.or_else(written).map(PathBuf::from).ok_or_else(|| {
                 format!(
-                    "{} says nothing of [{section}] {key}: name the server's folder instead",
+                    "{} does not set [{section}] {key}; specify the InfluxDB directory instead",
                     path.display()
                 )
             })
@@ -217,7 +216,7 @@ impl Folders {
         Ok(Self { meta: find("meta", "dir")?, data: find("data", "dir")?, wal: find("data", "wal-dir")? })
     }
 
-    /// All shards with files, by database, policy and number.
+    /// Lists the shards on disk, keyed by database, retention policy and shard id.
     fn shards(&self, notes: &mut Vec<String>) -> Result<BTreeMap<(String, String, u64), ShardFiles>> {
         let mut found: BTreeMap<_, ShardFiles> = BTreeMap::new();
         for (top, is_wal) in [(&self.data, false), (&self.wal, true)] {
@@ -227,7 +226,8 @@ impl Folders {
                         let Ok(number) = name.parse::<u64>() else { continue };
                         if !path.is_dir() {
                             return Err(format!(
-                                "{} is a shard of an engine before 0.11: convert it with `influx_tsm` of that release first",
+                                "shard {} uses a storage engine from before InfluxDB 0.11; convert \
+                                 it with that release's `influx_tsm` first",
                                 path.display()
                             ));
                         }
@@ -244,12 +244,15 @@ impl Folders {
     }
 }
 
-/// TSM files in the order of their names, which is that of their age. One that a server has put aside as damaged goes along.
+/// Lists TSM files by name, which is oldest first. Includes files that influxd renamed to `.tsm.bad`.
 fn tsm_files(folder: &Path, notes: &mut Vec<String>) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for (name, path) in entries(folder)? {
         if name.ends_with(".tsm.bad") {
-            notes.push(format!("{}: the server had put it aside as damaged; it is tried", path.display()));
+            notes.push(format!(
+                "{}: influxd marked this file as corrupt; trying to import it anyway",
+                path.display()
+            ));
         }
         if name.ends_with(".tsm") || name.ends_with(".tsm.bad") {
             files.push(path);
@@ -258,7 +261,7 @@ fn tsm_files(folder: &Path, notes: &mut Vec<String>) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Segments in the order of their numbers: from 100,000 on names sort otherwise.
+/// Lists WAL segments in numeric order, which differs from name order starting at 100,000.
 fn segments(folder: &Path) -> Result<Vec<PathBuf>> {
     let number = |name: &str| name.strip_prefix('_')?.strip_suffix(".wal")?.parse::<u64>().ok();
     let mut files: Vec<_> =
@@ -267,7 +270,7 @@ fn segments(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(files.into_iter().map(|(_, path)| path).collect())
 }
 
-/// What is in a folder, by name; nothing in one that does not exist.
+/// Lists a directory sorted by name. A missing directory counts as empty.
 fn entries(folder: &Path) -> Result<Vec<(String, PathBuf)>> {
     let listed = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -277,7 +280,7 @@ fn entries(folder: &Path) -> Result<Vec<(String, PathBuf)>> {
     for entry in listed {
         let path = entry.map_err(named(folder))?.path();
         let name = path.file_name().unwrap_or_default().to_str();
-        let name = name.ok_or_else(|| format!("{}: its name is no UTF-8", path.display()))?;
+        let name = name.ok_or_else(|| format!("{}: file name is not valid UTF-8", path.display()))?;
         all.push((name.to_owned(), path));
     }
     all.sort();

@@ -1,5 +1,5 @@
-//! What the files of a source hold, told from their indexes: how many values about, and which indexes are damaged. Backups are
-//! looked at when they are unpacked.
+//! Estimates the number of values in a source from its TSM indexes, and detects corrupt indexes. Backup
+//! archives are not checked until they are unpacked.
 
 use std::path::Path;
 
@@ -8,10 +8,10 @@ use crate::influxdb::Damage;
 use crate::influxdb::block::{Block, Decoder};
 use crate::influxdb::tsm_file::{TsmFile, Window};
 
-/// Values of a block that is not the last of its key.
+/// Values in a full block. All blocks of a key except the last are assumed to be full.
 const BLOCK_VALUES: u64 = 1000;
 
-/// Last blocks of a file that are looked into: all others are taken to have as many values on average.
+/// Number of final blocks decoded per file to estimate their average size.
 const SAMPLES: u64 = 64;
 
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ fn values_of(path: &Path) -> Result<u64, Damage> {
         whole += keys.entries.len() as u64 - 1;
         last += 1;
         if let Some(entry) = keys.entries.last().filter(|_| last <= SAMPLES) {
-            // Whether it is damaged is found when it is moved.
+            // Ignore corrupt blocks here, because the import reports them.
             let block = window.block(&file, entry).ok().and_then(|bytes| Block::open(bytes).ok());
             let read = block.map(|block| Decoder::default().times(block.times, &mut times));
             sampled += u64::from(read.is_some_and(|read| read.is_ok()));

@@ -1,5 +1,5 @@
-//! The server that data goes to, over HTTP. Whatever is asked of it may be asked again: a connection that breaks, or a server that
-//! is full for a moment, costs nothing but time.
+//! HTTP client for the server that a tool reads from or writes to. Requests to `/move/*` are idempotent, and
+//! are retried after connection failures and temporary overload.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,14 +17,14 @@ use crate::meta::codec::{decode_data, encode_command};
 use crate::meta::{Command, Data, ShardGroupInfo, ShardInfo};
 use crate::shell::connection::{Ask, Connection, Failure};
 
-/// Bytes of a file that go in one request.
+/// Bytes uploaded per request.
 const PART_BYTES: usize = 1 << 20;
 
-/// How often something is asked, with a pause that doubles each time: some two minutes in sum.
+/// Attempts per request. With exponential backoff, the pauses add up to about 50 seconds.
 const TRIES_MAX: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Fields asked for at once: their names may be long.
+/// Fields per request, limited because their names may be long.
 const FIELDS_MAX: usize = 1024;
 
 #[derive(Clone)]
@@ -35,39 +35,39 @@ pub struct Target {
 impl Target {
     pub fn catalogue(&self) -> Result<Data> {
         let bytes = ask(&self.connection, "GET", "catalogue", &[], None)?;
-        decode_data(&bytes).map_err(|error| format!("the server's catalogue: {}", error.0))
+        decode_data(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
     }
 
-    /// Has the catalogue changed; the id of what was made or found.
+    /// Commits a metadata command. Returns the id of the object that it created or found.
     pub fn propose(&self, command: &Command) -> Result<u64> {
         let answer = ask(&self.connection, "POST", "catalogue", &[], Some(&encode_command(command)))?;
         answer_of(&answer)
     }
 
-    /// Bytes that its disk still takes.
+    /// Returns the server's free disk space in bytes.
     pub fn room(&self) -> Result<u64> {
         answer_of(&ask(&self.connection, "GET", "room", &[], None)?)
     }
 
-    /// Has a statement carried out.
+    /// Executes an InfluxQL statement.
     pub fn execute(&self, statement: &str) -> Result<()> {
         let asked = Ask { text: statement.to_owned(), ..Ask::default() };
         let answer = self.connection.query_whole(&asked).map_err(|failure| failure.to_string())?;
         answer.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
     }
 
-    /// As of when a backup is that begins now.
+    /// Returns the backup point for a backup that starts now.
     pub fn moment(&self) -> Result<Moment> {
         answer_of(&ask(&self.connection, "GET", "moment", &[], None)?)
     }
 
-    /// The types that hold for fields of a group. All nodes that have a part of it know them then.
+    /// Registers field types with every owner in a shard group, and returns the types that are in effect.
     pub fn fields(&self, group: &ShardGroupInfo, asked: &[FieldDefinition]) -> Result<Vec<FieldDefinition>> {
         let owned =
             group.shards.iter().flat_map(|shard| shard.owners.iter().map(move |owner| (owner.node, shard)));
         let owners: BTreeMap<NodeId, &ShardInfo> = owned.collect();
         let mut owners: Vec<_> = owners.into_iter().collect();
-        // Who decides comes first.
+        // Contact the field type authority first.
         owners.sort_by_key(|(owner, _)| *owner != group.registrar);
         let mut held = asked.to_vec();
         for (owner, shard) in owners {
@@ -77,7 +77,7 @@ impl Target {
                 let answer = place.ask(&self.connection, "POST", "fields", &[], Some(&body))?;
                 let decided: Vec<FieldDefinition> = answer_of(&answer)?;
                 if decided.len() != part.len() {
-                    return Err("the server has answered about other fields".to_owned());
+                    return Err("the server returned the wrong number of field types".to_owned());
                 }
                 part.clone_from_slice(&decided);
             }
@@ -85,7 +85,7 @@ impl Target {
         Ok(held)
     }
 
-    /// Gives a file to all nodes that have the shard.
+    /// Uploads a file to every owner of the shard.
     pub fn send(&self, group: &ShardGroupInfo, shard: &ShardInfo, name: u64, path: &Path) -> Result<()> {
         let file = File::open(path).map_err(named(path))?;
         let length = file.metadata().map_err(named(path))?.len();
@@ -103,8 +103,8 @@ impl Target {
         Ok(())
     }
 
-    /// Has all that a shard holds brought into files by an owner that has everything before a clock; who it is, and the manifest that
-    /// names them.
+    /// Snapshots a shard on a replica that has all writes before `clock`. Returns that replica and its
+    /// manifest.
     pub fn files(
         &self,
         group: &ShardGroupInfo,
@@ -116,23 +116,23 @@ impl Target {
         answer_of(&ask_with(patience, &self.connection, "GET", "files", &place, None)?)
     }
 
-    /// Bytes of one of the files that an owner has named.
+    /// Downloads a byte range of a file in a replica's manifest.
     pub fn part(&self, place: Place, file: u64, offset: u64, length: u64) -> Result<Vec<u8>> {
         let piece = [("name", file), ("offset", offset), ("length", length)];
         place.ask(&self.connection, "GET", "file", &piece, None)
     }
 }
 
-/// How often something is asked that cannot be answered for the moment.
+/// Whether to retry a request after a temporary failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
-    /// [`TRIES_MAX`] times.
+    /// Make up to `MAX_ATTEMPTS` attempts.
     Usual,
-    /// Once: it is known that nobody can answer, unless things have changed.
+    /// Make one attempt, because the replicas are already known to be unreachable.
     None,
 }
 
-/// A shard on one of its owners.
+/// The query parameters that identify one replica of a shard.
 #[derive(Debug, Clone, Copy)]
 pub struct Place([(&'static str, u64); 3]);
 
@@ -154,10 +154,10 @@ impl Place {
 }
 
 fn answer_of<T: Coded>(bytes: &[u8]) -> Result<T> {
-    coded::whole(bytes).map_err(|error| format!("the server's answer: {}", error.0))
+    coded::whole(bytes).map_err(|error| format!("invalid response from the server: {}", error.0))
 }
 
-/// Asks until there is an answer, or a refusal that will not change.
+/// Sends a request, retrying temporary failures with exponential backoff.
 fn ask(
     connection: &Connection,
     method: &str,

@@ -1,5 +1,5 @@
-//! The folder of a move: files on their way, and what each piece came to. Killed at any moment, a move goes on with the pieces that
-//! have no record yet.
+//! A tool's work directory, which holds temporary files and a record of each completed task. An interrupted
+//! import resumes with the tasks that have no record.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{ErrorKind, Write};
@@ -13,7 +13,7 @@ use super::directory::{Layout, Listing, OwnedDirectory, private_file};
 use super::owner::{Owner, create_folder};
 use super::{Result, named};
 
-/// What of a measurement was read, and what stands in the new files.
+/// The number and checksum of a measurement's imported values, and the number skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Moved {
     pub measurement: Vec<u8>,
@@ -22,26 +22,26 @@ pub struct Moved {
     pub left_out: u64,
 }
 
-/// A piece that is with the server.
+/// The result of a completed import task.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Record {
-    /// Of the source's files: others mean another move.
+    /// Fingerprint of the source files. The task runs again if it changes.
     pub fingerprint: u64,
     pub measurements: Vec<Moved>,
-    /// What could not be read, and so is missing.
+    /// Messages about data that could not be read.
     pub lost: Vec<String>,
     pub notes: Vec<String>,
-    /// Bytes of the new files.
+    /// Total size of the new files.
     pub bytes: u64,
-    /// There are values beyond the span of their group.
+    /// Whether the source has values outside their shard group's time range.
     pub has_strays: bool,
 }
 
 coded_struct!(Moved { measurement, values, sum, left_out });
 coded_struct!(Record { fingerprint, measurements, lost, notes, bytes, has_strays });
 
-/// A retention policy that `move-in` created with an infinite duration, which `-finish` may therefore change.
-/// Ids are never reused, so a policy that was dropped and created again does not match.
+/// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
+/// change. Ids are never reused, so a policy that was dropped and created again does not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PausedPolicy {
     pub cluster: u64,
@@ -52,14 +52,15 @@ coded_struct!(PausedPolicy { cluster, policy });
 
 pub struct Work {
     directory: OwnedDirectory,
-    /// Who gets what stays when it is done.
+    /// The intended owner of any files left behind.
     owner: Option<Owner>,
     _lock: File,
 }
 
 impl Drop for Work {
     fn drop(&mut self) {
-        // What stays is for a later move, maybe of another user. After a kill he can still read and replace it.
+        // Another user may resume the run. If this process is killed first, that user can still read and
+        // replace the files.
         if let (Some(owner), Ok(listing)) = (self.owner, self.directory.list("")) {
             for name in listing.files.iter().chain(&listing.directories) {
                 let _ = owner.take(&self.path().join(name));
@@ -73,10 +74,12 @@ const LOCK: &str = "lock";
 const TARGET: &str = "target";
 const PAUSED: &str = "paused";
 
-/// Every file that `move-in`, `move-out` and `restore` create in a work directory must be listed here.
+/// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory must be
+/// listed here.
 fn layout() -> Layout {
     const ID: &str = "(0|[1-9][0-9]*)";
-    // See `Piece::name`. Its last part is a time in nanoseconds, so a date such as 2024-10-15 does not match.
+    // See `ImportTask::name`. Its last part is a time in nanoseconds, so a date such as 2024-10-15 does not
+    // match.
     let piece = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
         r"lock|(target|paused)(\.tmp)?|server\.log|server/socket".to_owned(),
@@ -116,7 +119,10 @@ impl Work {
         }
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, owner, _lock: lock }),
-            Err(TryLockError::WouldBlock) => Err(format!("{}: another move works here", folder.display())),
+            Err(TryLockError::WouldBlock) => Err(format!(
+                "work directory {} is in use by another import, export or restore",
+                folder.display()
+            )),
             Err(TryLockError::Error(error)) => Err(named(&path)(error)),
         }
     }
@@ -125,7 +131,7 @@ impl Work {
         self.directory.path()
     }
 
-    /// Forgets what was done for another server, and files that were on their way.
+    /// Deletes leftover temporary files, and any progress that was recorded for a different cluster.
     pub fn begin(&self, cluster: u64) -> Result<()> {
         let is_same = target_cluster(self.path()) == Some(cluster);
         self.directory.delete("", |name| {
@@ -155,7 +161,7 @@ impl Work {
         coded::whole(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
     }
 
-    /// Durable when it answers.
+    /// Saves a task's record durably.
     pub fn keep(&self, name: &str, record: &Record) -> Result<()> {
         self.save(&format!("{name}.record"), record)
     }
@@ -183,8 +189,8 @@ impl Work {
         fs::rename(&beside, &path).and_then(|()| sync_folder(self.path())).map_err(named(&path))
     }
 
-    /// Puts the values that were left out into one new file at or next to `path`, and returns its path.
-    /// Returns `None` if there are none.
+    /// Concatenates the tasks' skipped values into a new file at or next to `path`, and returns its path.
+    /// Returns `None` if nothing was skipped.
     pub fn gather_left_out(&self, pieces: &[String], path: &Path) -> Result<Option<PathBuf>> {
         let parts = pieces.iter().map(|piece| self.path().join(format!("{piece}.txt")));
         let parts: Vec<PathBuf> = parts.filter(|part| part.exists()).collect();

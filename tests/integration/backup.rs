@@ -1,4 +1,4 @@
-//! Backups of servers that run, brought back into others.
+//! Tests online backup and restore.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::kill::seed;
 use crate::oracle::random::number;
 use crate::support::{Load, Node, wait_until};
 
-/// A command on the folders of a node.
+/// Builds a `tidemarkd` command that uses the node's directories.
 pub fn command(node: &Node, arguments: &[&str]) -> Command {
     let folder = node.data();
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
@@ -23,19 +23,19 @@ pub fn command(node: &Node, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs it to its end.
+/// Runs a `tidemarkd` command to completion.
 pub fn tidemarkd(node: &Node, arguments: &[&str]) -> Output {
-    command(node, arguments).output().expect("it runs")
+    command(node, arguments).output().expect("run the command")
 }
 
-/// What a command that ends well has printed.
+/// Asserts that a command succeeded and returns its standard output.
 pub fn printed(output: &Output) -> String {
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}{err}");
     out.into_owned()
 }
 
-/// Points of many series, over two weeks.
+/// Returns one point per hour in `from..to`, spread over 50 series.
 fn lines(from: i64, to: i64) -> String {
     let line = |at: i64| format!("m,host=h{} v={at},n={at}i {}\n", at % 50, at * 3_600_000_000_000);
     (from..to).map(line).collect()
@@ -57,8 +57,8 @@ fn a_backup_has_what_was_acknowledged_and_goes_back_under_any_name_and_into_othe
     );
     client.query("", "CREATE USER u WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
     assert_eq!(client.write("db=d", &lines(0, 300)).status, 204);
-    let folder = tempfile::tempdir().expect("a folder");
-    let (place, address) = (folder.path().to_str().expect("text"), client.address.as_str());
+    let folder = tempfile::tempdir().expect("a directory");
+    let (place, address) = (folder.path().to_str().expect("valid UTF-8"), client.address.as_str());
     printed(&tidemarkd(&node, &["backup", "-host", address, place]));
     let before = files(folder.path());
     assert_eq!(client.write("db=d", &lines(290, 330)).status, 204);
@@ -69,14 +69,14 @@ fn a_backup_has_what_was_acknowledged_and_goes_back_under_any_name_and_into_othe
     let count = |node: &Node, database: &str| node.client().query(database, "SELECT count(n), sum(v) FROM m");
     let want = count(&node, "d");
     assert!(want.contains("[0,323,"), "{want}");
-    // Beside the original, under another name.
+    // Restore into the same server under another name.
     printed(&tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", place]));
     assert_eq!(count(&node, "e"), want);
     assert_eq!(count(&node, "d"), want);
 
-    // As an InfluxDB has it, and back again.
-    let portable = tempfile::tempdir().expect("a folder");
-    let theirs = portable.path().to_str().expect("text");
+    // Round-trip through InfluxDB's portable format.
+    let portable = tempfile::tempdir().expect("a directory");
+    let theirs = portable.path().to_str().expect("valid UTF-8");
     printed(&tidemarkd(&node, &["backup", "-portable", "-db", "d", "-host", address, theirs]));
     let mut third = Node::start("");
     third.stop();
@@ -88,7 +88,7 @@ fn a_backup_has_what_was_acknowledged_and_goes_back_under_any_name_and_into_othe
     other.stop();
     let config = other.data().join("one-core");
     fs::write(&config, "[engine]\ncores = 1\n").expect("written");
-    printed(&tidemarkd(&other, &["restore", "-config", config.to_str().expect("text"), place]));
+    printed(&tidemarkd(&other, &["restore", "-config", config.to_str().expect("valid UTF-8"), place]));
     other.start_again();
     assert_eq!(count(&other, "d"), want);
     assert!(other.client().query("", "SHOW USERS").contains(r#"["u",true]"#));
@@ -102,8 +102,8 @@ fn a_damaged_backup_is_named_and_not_restored() {
     let client = node.client();
     client.query("", "CREATE DATABASE d");
     assert_eq!(client.write("db=d", &lines(0, 100)).status, 204);
-    let folder = tempfile::tempdir().expect("a folder");
-    let (place, address) = (folder.path().to_str().expect("text"), client.address.as_str());
+    let folder = tempfile::tempdir().expect("a directory");
+    let (place, address) = (folder.path().to_str().expect("valid UTF-8"), client.address.as_str());
     printed(&tidemarkd(&node, &["backup", "-host", address, place]));
     let catalogue = folder.path().join("catalogue");
     fs::write(&catalogue, b"?").expect("written");
@@ -125,16 +125,16 @@ fn a_page_of_another_website_gets_no_data_and_brings_none() {
     assert_eq!(status("POST", "/move/file?group=1&shard=1&node=1&name=1", &[]), 404);
 }
 
-/// Backups of a server that is written to, again and again into one folder, each brought into a new server and compared point by
-/// point: everything acknowledged before the command is there.
+/// Repeatedly backs up a server under write load into one directory. Each backup is restored into a new
+/// server and compared point by point.
 #[test]
 fn a_backup_under_load_has_every_point_acknowledged_before() {
     let rounds = number("TIDEMARK_BACKUP_ROUNDS", 2);
     let node = Node::start("[engine]\ncores = 2");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    let folder = tempfile::tempdir().expect("a folder");
-    let place = folder.path().to_str().expect("text");
+    let folder = tempfile::tempdir().expect("a directory");
+    let place = folder.path().to_str().expect("valid UTF-8");
     let mut load = Load::new(seed("backup"));
     for round in 1..=rounds {
         load.run(&client, || std::thread::sleep(Duration::from_millis(700)));
@@ -146,11 +146,14 @@ fn a_backup_under_load_has_every_point_acknowledged_before() {
         printed(&tidemarkd(&other, &["restore", place]));
         other.start_again();
         load.check_copy(&other.client(), &format!("round {round}"));
-        println!("round {round}: {before} batches were certain before it, {} after it", load.acknowledged());
+        println!(
+            "round {round}: {before} batches acknowledged before the backup, {} after",
+            load.acknowledged()
+        );
     }
 }
 
-/// The same answers, whatever the place has become.
+/// Returns per-host aggregates of both databases, for comparing servers.
 fn sums(node: &Node) -> String {
     let client = node.client();
     ["one", "two"]
@@ -165,32 +168,32 @@ fn a_whole_cluster_is_copied_from_any_node_and_goes_back_into_one_of_another_siz
         .client()
         .query("", "CREATE DATABASE one WITH REPLICATION 1; CREATE DATABASE two WITH REPLICATION 2");
     for (database, node) in [("one", &nodes[1]), ("two", &nodes[2])] {
-        // Acknowledged by one owner: the others may not have it yet.
+        // Only one replica has acknowledged the write, so the others may not have it yet.
         assert_eq!(
             node.client().write(&format!("db={database}&consistency=one"), &lines(0, 400)).status,
             204
         );
     }
     nodes[0].client().query("two", "DELETE FROM m WHERE host = 'h7'");
-    let folder = tempfile::tempdir().expect("a folder");
-    let place = folder.path().to_str().expect("text");
+    let folder = tempfile::tempdir().expect("a directory");
+    let place = folder.path().to_str().expect("valid UTF-8");
     printed(&tidemarkd(&nodes[2], &["backup", "-host", &nodes[2].client().address, place]));
     let want = sums(&nodes[0]);
     assert!(want.contains("\"h7\"") && want.matches("\"h8\"").count() == 2, "{want}");
     let verified = printed(&tidemarkd(&nodes[2], &["inspect", "verify", place]));
-    assert!(verified.contains("everything is sound"), "{verified}");
-    // A second one, asked of another node, needs nothing anew.
+    assert!(verified.contains("no corruption found"), "{verified}");
+    // A second backup through another node downloads nothing.
     let again = printed(&tidemarkd(&nodes[0], &["backup", "-host", &nodes[0].client().address, place]));
     assert!(again.contains("\n0 bytes in "), "{again}");
 
-    // Into one node, stopped; and its backup into two that run.
+    // Restore into one stopped node, then restore that node's backup into a running two-node cluster.
     let mut alone = Node::start("[engine]\ncores = 2");
     alone.stop();
     printed(&tidemarkd(&alone, &["restore", place]));
     alone.start_again();
     assert_eq!(sums(&alone), want);
-    let other = tempfile::tempdir().expect("a folder");
-    let place = other.path().to_str().expect("text");
+    let other = tempfile::tempdir().expect("a directory");
+    let place = other.path().to_str().expect("valid UTF-8");
     printed(&tidemarkd(&alone, &["backup", "-host", &alone.client().address, place]));
     let first = Node::start_member("");
     let second = Node::start_member(&first.bind_address);
@@ -198,11 +201,11 @@ fn a_whole_cluster_is_copied_from_any_node_and_goes_back_into_one_of_another_siz
     assert_eq!(sums(&first), want);
     assert_eq!(sums(&second), want);
 
-    // A node alone has a part: it says what to do, and the backup has everything.
+    // Exporting a single cluster node fails with advice. Exporting the backup yields all data.
     let [mut node, ..] = nodes;
     node.stop();
     let out = other.path().join("out");
-    let out = out.to_str().expect("text");
+    let out = out.to_str().expect("valid UTF-8");
     let refused = tidemarkd(&node, &["move-out", out]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("-backup COPY"));
     let moved = printed(&tidemarkd(&node, &["move-out", "-backup", place, out]));

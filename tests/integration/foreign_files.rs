@@ -101,8 +101,8 @@ fn move_in_resumes_an_unmarked_work_directory_and_keeps_other_files() {
     failure(&move_in(&node, &work, &source));
     let _ = fs::remove_file(work.join(".tidemark-work"));
     kept.extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| put(work.join(name))));
-    let output = String::from_utf8(move_in(&node, &work, &source).stdout).expect("text");
-    assert!(output.contains(" were done before") && !output.contains("[1/"), "{output}");
+    let output = String::from_utf8(move_in(&node, &work, &source).stdout).expect("valid UTF-8");
+    assert!(output.contains(" were already completed") && !output.contains("[1/"), "{output}");
     weeks(&node.data().join("nothing"), 0);
     printed(&move_in(&node, &work, &node.data().join("nothing")));
     kept.iter().for_each(|path| assert_kept(path));
@@ -145,7 +145,7 @@ fn backup_continues_an_unmarked_backup_and_keeps_other_files() {
     let directory = node.data().join("backup");
     printed(&backup(&node, &[], &directory));
     let shard_files: Vec<PathBuf> = tree(&directory.join("data")).into_keys().collect();
-    // As an earlier release leaves it when its first run is interrupted.
+    // Simulate an interrupted first backup by an earlier release.
     let _ = fs::remove_file(directory.join(".tidemark-backup"));
     fs::remove_file(directory.join("catalogue")).expect("removed");
     assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
@@ -182,7 +182,7 @@ fn backup_follows_a_linked_data_directory() {
     assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
     printed(&tidemarkd(&node, &["inspect", "verify", text(&directory)]));
 
-    // Neither a second backup nor a changed link may take over shards of something else.
+    // Neither a second backup nor a changed link may take over another directory's shards.
     let second = node.data().join("second");
     fs::create_dir(&second).expect("created");
     symlink(&disk, second.join("data")).expect("linked");
@@ -306,7 +306,7 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
 fn removing_a_hint_journal_keeps_other_files() {
     let mut node = Node::start(ONE_CORE);
     node.stop();
-    // The number of a core that the node does not have, so the journal is merged into another and removed.
+    // The node has no core with this number, so the journal is merged into another and removed.
     let file = put(node.data().join("data/hints/gaps/2024/a.jpg"));
     node.start_again();
     wait_until("the journal is merged", || node.data().join("data/hints/gaps/0").exists());
@@ -320,7 +320,7 @@ fn output_files_replace_only_earlier_output() {
     printed(&backup(&node, &[], &node.data().join("backup")));
     let lines = node.data().join("lines");
     fs::write(&lines, "m v=2 2\nm v= 3\n").expect("written");
-    // Each returns what the command printed as errors.
+    // Each closure returns the command's standard error.
     let commands: [&dyn Fn(&str) -> String; 4] = [
         &|path| shell(&node, &["-export", "-path", path]).err,
         &|path| shell(&node, &["-export", "-compressed", "-path", path]).err,
@@ -415,7 +415,7 @@ fn export_commands(node: &Node) -> [String; 2] {
 
 fn run_script(directory: &Path, script: &str) -> Output {
     fs::create_dir_all(directory).expect("created");
-    Command::new("sh").args(["-ec", script]).current_dir(directory).output().expect("it runs")
+    Command::new("sh").args(["-ec", script]).current_dir(directory).output().expect("run the command")
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Backups of a cluster while one of its nodes is away: what cannot be had is named, and fetched when it can.
+//! Tests backups of a cluster with a node down: unavailable shards are reported, and a later run fetches
+//! them.
 
 use std::process::Output;
 
@@ -14,7 +15,7 @@ fn answer(node: &Node, database: &str) -> String {
     node.client().query(database, "SELECT count(v), sum(v) FROM m GROUP BY host")
 }
 
-/// The exit code, and what was told.
+/// Returns the exit code and the combined standard output and error.
 fn told(output: &Output) -> (Option<i32>, String) {
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     (output.status.code(), format!("{out}{err}"))
@@ -41,22 +42,22 @@ fn a_backup_without_a_node_names_what_is_missing_and_the_same_command_completes_
     let want = ["one", "two"].map(|database| answer(&first, database));
     third.kill();
 
-    let folder = tempfile::tempdir().expect("a folder");
-    let (place, address) = (folder.path().to_str().expect("text"), second.client().address);
+    let folder = tempfile::tempdir().expect("a directory");
+    let (place, address) = (folder.path().to_str().expect("valid UTF-8"), second.client().address);
     let backup = |more: &[&str], place: &str| {
         told(&tidemarkd(&second, &[&["backup", "-host", &address], more, &[place]].concat()))
     };
     let (code, text) = backup(&[], place);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("note: node 3, ") && text.contains(" is away"), "{text}");
+    assert!(text.contains("note: node 3, ") && text.contains(" is unreachable"), "{text}");
     assert!(text.contains("MISSING: one.autogen, group ") && text.contains(": 1 of 3 shards: "), "{text}");
-    assert!(!text.contains("MISSING: two."), "a living node has each of its shards: {text}");
-    // Of a database that has every shard on a living node nothing is missing.
-    let other = tempfile::tempdir().expect("a folder");
-    let (code, text) = backup(&["-db", "two"], other.path().to_str().expect("text"));
+    assert!(!text.contains("MISSING: two."), "every shard has a live replica: {text}");
+    // A database whose shards all have a live replica is backed up completely.
+    let other = tempfile::tempdir().expect("a directory");
+    let (code, text) = backup(&["-db", "two"], other.path().to_str().expect("valid UTF-8"));
     assert_eq!(code, Some(0), "{text}");
 
-    // What there is can be brought back, and the rest is named again.
+    // Restore recovers the available shards and reports the missing ones.
     let (part, code, text) = restored(place);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("MISSING: one.autogen, group ") && !text.contains("MISSING: two."), "{text}");
@@ -66,7 +67,7 @@ fn a_backup_without_a_node_names_what_is_missing_and_the_same_command_completes_
 
     third.start_again();
     let servers = || second.client().query("", "SHOW SERVERS");
-    wait_until("the node that is asked has heard of it", || servers().matches("\"up\"").count() == 6);
+    wait_until("the coordinator sees all nodes as up", || servers().matches("\"up\"").count() == 6);
     let (code, text) = backup(&[], place);
     assert_eq!(code, Some(0), "{text}");
     assert!(!text.contains("MISSING"), "{text}");

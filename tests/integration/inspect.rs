@@ -1,4 +1,4 @@
-//! Looks into the folders of stopped servers.
+//! Tests `tidemarkd inspect` on stopped servers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,8 @@ use std::process::{Command, Output};
 use crate::backup::{printed, tidemarkd};
 use crate::support::Node;
 
-/// Two policies, two weeks, every type, deleted and overwritten points; `f` has another type in each week.
+/// Writes two policies and two weeks of data, with several field types, deletes and overwrites. Field `f` has
+/// a different type in each week.
 fn fill(node: &Node) {
     let client = node.client();
     client.query("", "CREATE DATABASE d");
@@ -34,15 +35,15 @@ fn files(folder: &Path, out: &mut Vec<PathBuf>) {
     }
 }
 
-/// The shell, against a node.
+/// Runs the shell against a node.
 fn tidemark(node: &Node, arguments: &[&str]) -> Output {
     let address = node.client().address;
     let (host, port) = address.rsplit_once(':').expect("an address");
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
-    command.args(["-host", host, "-port", port]).args(arguments).output().expect("it runs")
+    command.args(["-host", host, "-port", port]).args(arguments).output().expect("run the command")
 }
 
-/// The lines of an export, in an order of their own.
+/// Returns the lines of an export, sorted.
 fn sorted(text: &str) -> Vec<&str> {
     let mut lines: Vec<&str> = text.lines().collect();
     lines.sort_unstable();
@@ -55,9 +56,9 @@ fn a_stopped_server_tells_what_it_has_and_exports_what_it_would_answer() {
     fill(&node);
     let from_server = printed(&tidemark(&node, &["-export"]));
     let refused = tidemarkd(&node, &["inspect"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("a server runs on"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("a server is running on"));
 
-    // Killed: some rows are in the write-ahead log alone.
+    // After a kill, some rows exist only in the WAL.
     node.kill();
     comes_back(&node, &from_server);
     node.start_again();
@@ -66,16 +67,16 @@ fn a_stopped_server_tells_what_it_has_and_exports_what_it_would_answer() {
 
     let before = contents(node.data());
     let report = printed(&tidemarkd(&node, &["inspect"]));
-    assert!(report.contains("data folder of one node, 1 databases, 0 users"), "{report}");
+    assert!(report.contains("data directory of one node, 1 databases, 0 users"), "{report}");
     assert!(report.contains("  d.autogen\n") && report.contains("  d.a b\n"), "{report}");
     let measurements = printed(&tidemarkd(&node, &["inspect", "report", "-measurements", "-db", "d"]));
     assert!(measurements.contains("d.a b.odd name"), "{measurements}");
     let verified = printed(&tidemarkd(&node, &["inspect", "verify"]));
-    assert!(verified.contains("everything is sound"), "{verified}");
-    assert!(contents(node.data()) == before, "nothing changes");
+    assert!(verified.contains("no corruption found"), "{verified}");
+    assert!(contents(node.data()) == before, "inspect modified the data directory");
 }
 
-/// Its write-ahead logs also have rows that were refused, and say nothing of what stands in files.
+/// The WAL also contains rejected rows, and overwrites and deletes of data in TSM files.
 #[test]
 fn a_killed_server_exports_what_it_would_answer_whatever_its_logs_have() {
     let mut node = Node::start("[engine]\ncores = 2");
@@ -85,7 +86,7 @@ fn a_killed_server_exports_what_it_would_answer_whatever_its_logs_have() {
     assert_eq!(client.write("db=d", &[of_all("v=1,w=1 1"), of_all("v=1,w=1 2")].concat()).status, 204);
     node.stop();
     node.start_again();
-    // Now in files. What follows stands in the logs alone.
+    // The restart flushed the points above. The following writes exist only in the WAL.
     assert_eq!(
         client.write("db=d", &[of_all("v=2 1"), of_all("v=3 1"), of_all("w=4 3")].concat()).status,
         204
@@ -100,15 +101,15 @@ fn a_killed_server_exports_what_it_would_answer_whatever_its_logs_have() {
     node.kill();
     let before = contents(node.data());
     comes_back(&node, &from_server);
-    assert!(contents(node.data()) == before, "nothing changes");
+    assert!(contents(node.data()) == before, "inspect modified the data directory");
     node.start_again();
     assert_eq!(sorted(&printed(&tidemark(&node, &["-export"]))), sorted(&from_server));
 }
 
-/// What a stopped node exports is the same in another one.
+/// Asserts that importing the stopped node's export into a new node reproduces `from_server`.
 fn comes_back(node: &Node, from_server: &str) {
     let saved = node.data().join("saved.gz");
-    let path = saved.to_str().expect("text");
+    let path = saved.to_str().expect("valid UTF-8");
     printed(&tidemarkd(node, &["inspect", "export", "-path", path, "-compressed"]));
     let other = Node::start("");
     printed(&tidemark(&other, &["-import", "-path", path, "-compressed"]));
@@ -128,7 +129,7 @@ fn damage_is_named_with_its_place_and_the_rest_can_be_saved() {
     let mut node = Node::start("[engine]\ncores = 1");
     let client = node.client();
     client.query("", "CREATE DATABASE d");
-    // Two files' worth of series, with blocks of their own.
+    // Write enough points per series that the blocks are not inlined in the index.
     let lines: String = (0..6_000)
         .map(|at| format!("m,host=h{} v={} {}\n", at % 3, f64::from(at * 7919 % 1000) / 7.0, at / 3))
         .collect();
@@ -140,20 +141,20 @@ fn damage_is_named_with_its_place_and_the_rest_can_be_saved() {
     let path = paths.iter().find(|path| path.extension().is_some_and(|ending| ending == "tsm"));
     let path = path.expect("a file");
     let mut bytes = fs::read(path).expect("read");
-    // Within the data of the first block.
+    // This byte is in the data of the first block.
     bytes[200] ^= 1;
     fs::write(path, &bytes).expect("written");
 
     let verified = tidemarkd(&node, &["inspect", "verify"]);
     let told = String::from_utf8_lossy(&verified.stderr);
     assert_eq!(verified.status.code(), Some(1), "{told}");
-    assert!(told.contains(&format!("damaged: {} at byte", path.display())), "{told}");
+    assert!(told.contains(&format!("corrupt: {} at byte", path.display())), "{told}");
     let saved = tidemarkd(&node, &["inspect", "export"]);
     assert_eq!(saved.status.code(), Some(1));
     let saved = String::from_utf8_lossy(&saved.stdout);
     let (saved, whole) = (saved.lines().count(), whole.lines().count());
     assert!(saved < whole && saved > whole / 2, "{saved} of {whole} lines");
 
-    let dumped = printed(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("text")]));
+    let dumped = printed(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("valid UTF-8")]));
     assert!(dumped.contains("m,host=h2\n") && dumped.contains("v (float): "), "{dumped}");
 }

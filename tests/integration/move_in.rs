@@ -1,4 +1,4 @@
-//! Moves the data of an InfluxDB in, with folders as its server leaves them, and out again.
+//! Tests `import-influxdb` and `export-influxdb` on generated InfluxDB directories.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -24,8 +24,8 @@ const WEEK: i64 = 7 * 24 * HOUR;
 type Values<'a> = &'a [(&'a str, Vec<i64>, ColumnData)];
 
 fn tsm(path: &Path, values: Values<'_>) {
-    fs::create_dir_all(path.parent().expect("a folder")).expect("made");
-    let mut writer = TsmWriter::create(path).expect("begun");
+    fs::create_dir_all(path.parent().expect("a directory")).expect("create the directory");
+    let mut writer = TsmWriter::create(path).expect("create the TSM file");
     for (key, times, values) in values {
         assert!(writer.add(key.as_bytes(), times, values).expect("written"));
     }
@@ -47,7 +47,8 @@ fn policy(name: &str, duration: i64, groups: Vec<Group>) -> Policy {
     }
 }
 
-/// A server's folder: two weeks, overwritten and deleted values, a field of two types, odd names, a value in the wrong week.
+/// Creates an InfluxDB directory with two weeks of data: overwrites, deletes, a field with two types, unusual
+/// names, and a value in the wrong shard group.
 fn source(root: &Path) {
     let floats = |values: &[f64]| ColumnData::Float(values.to_vec());
     let mut texts = StringColumn::default();
@@ -64,7 +65,7 @@ fn source(root: &Path) {
             ("two#!~#v", vec![1, 2], ColumnData::Boolean(vec![true, false])),
         ],
     );
-    // What is deleted in a file stays in a later one.
+    // A tombstone applies only to its own file, not to later ones.
     fs::write(shard(1).join("000000001-000000001.tombstone"), "m,host=a!b#!~#v\n").expect("written");
     tsm(
         &shard(1).join("000000002-000000001.tsm"),
@@ -94,12 +95,12 @@ fn source(root: &Path) {
         ],
         continuous_queries: vec![ContinuousQuery {
             name: "hourly".to_owned(),
-            query: "CREATE CONTINUOUS QUERY hourly ON plant BEGIN SELECT mean(v) INTO plant.\"year long\".h FROM \
-                    plant.autogen.m GROUP BY time(1h) END"
+            query: "CREATE CONTINUOUS QUERY hourly ON plant BEGIN SELECT mean(v) \
+                    INTO plant.\"year long\".h FROM plant.autogen.m GROUP BY time(1h) END"
                 .to_owned(),
         }],
     }];
-    // As influxd makes it, but for the cost.
+    // Use influxd's hash format, with a lower cost.
     let hash = bcrypt::hash_with_salt("secret", 4, [9; 16])
         .expect("hashes")
         .format_for_version(bcrypt::Version::TwoA);
@@ -109,7 +110,7 @@ fn source(root: &Path) {
     let users = vec![user("root", true, Vec::new()), user("reader", false, vec![reads])];
     let catalogue =
         Catalogue { databases, users, last_group_id: 2, last_shard_id: 2, ..Catalogue::default() };
-    fs::create_dir_all(root.join("meta")).expect("made");
+    fs::create_dir_all(root.join("meta")).expect("create the directory");
     fs::write(root.join("meta/meta.db"), catalogue.to_bytes()).expect("written");
 }
 
@@ -135,16 +136,17 @@ fn check_values(node: &Node) {
 fn a_server_of_influxdb_moves_in_and_out_again() {
     let mut node = Node::start("");
     node.stop();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let (from, to) = (folder.path().join("from"), folder.path().join("to"));
     source(&from);
-    let plan = printed(&tidemarkd(&node, &["move-in", "-plan", from.to_str().expect("text")]));
-    assert!(plan.contains("plant.autogen: 2 groups of shards") && plan.contains("about 20 values"), "{plan}");
-    let moved = tidemarkd(&node, &["move-in", from.to_str().expect("text")]);
+    let plan = printed(&tidemarkd(&node, &["move-in", "-plan", from.to_str().expect("valid UTF-8")]));
+    assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("about 20 values"), "{plan}");
+    let moved = tidemarkd(&node, &["move-in", from.to_str().expect("valid UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
-    // Two booleans where the field is an integer.
+    // Two boolean values conflict with the integer field.
     assert_eq!(moved.status.code(), Some(1), "{out}{err}");
-    let left_out = fs::read_to_string(node.data().join("data/move-in-left-out.txt")).expect("it is there");
+    let left_out =
+        fs::read_to_string(node.data().join("data/move-in-left-out.txt")).expect("the file exists");
     assert!(left_out.contains("two v=true 1\n") && left_out.contains("two v=false 2\n"), "{left_out}");
     assert!(out.contains("2  ") && !out.contains("MISSING"), "{out}{err}");
 
@@ -168,11 +170,11 @@ fn a_server_of_influxdb_moves_in_and_out_again() {
     assert_eq!(status("root", "secret", "SHOW USERS"), 200);
     node.stop();
 
-    let moved = tidemarkd(&node, &["move-out", to.to_str().expect("text")]);
+    let moved = tidemarkd(&node, &["move-out", to.to_str().expect("valid UTF-8")]);
     assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
     let mut again = Node::start("");
     again.stop();
-    let moved = tidemarkd(&again, &["move-in", to.to_str().expect("text")]);
+    let moved = tidemarkd(&again, &["move-in", to.to_str().expect("valid UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
     assert!(moved.status.success(), "{out}{err}");
     again.start_again();
@@ -182,20 +184,20 @@ fn a_server_of_influxdb_moves_in_and_out_again() {
 #[test]
 fn what_moves_in_beside_writes_goes_beneath_them_and_the_rest_waits_for_the_end() {
     let node = Node::start("");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     source(folder.path());
-    let (from, client) = (folder.path().to_str().expect("text"), node.client());
+    let (from, client) = (folder.path().to_str().expect("valid UTF-8"), node.client());
     let move_in = |flags: &[&str]| {
         let arguments = [&["move-in", "-host", client.address.as_str()], flags, &[from]].concat();
         tidemarkd(&node, &arguments)
     };
     printed(&move_in(&["-catalogue"]));
-    // The newer value of a point, and one that decides the type of a field.
+    // Write a newer value for one point, and fix the type of a field.
     assert_eq!(client.write("db=plant", "m,host=a v=-3 3\ntwo v=true 9").status, 204);
     let moved = move_in(&[]);
-    assert_eq!(moved.status.code(), Some(1), "a value does not fit");
+    assert_eq!(moved.status.code(), Some(1), "one value has a type conflict");
     let left_out =
-        fs::read_to_string(node.data().join("tidemark-move-in-left-out.txt")).expect("it is there");
+        fs::read_to_string(node.data().join("tidemark-move-in-left-out.txt")).expect("the file exists");
     assert!(left_out.contains("two v=7i 3\n"), "{left_out}");
     let values = client.query("plant", "SELECT v FROM m WHERE host = 'a'");
     assert!(values.contains("[[1,1],[2,-0],[3,-3],"), "{values}");
@@ -216,20 +218,20 @@ fn what_moves_in_beside_writes_goes_beneath_them_and_the_rest_waits_for_the_end(
 fn a_changed_byte_of_the_source_is_told_with_its_place() {
     let mut node = Node::start("");
     node.stop();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     source(folder.path());
     let path = folder.path().join("data/plant/autogen/2/000000001-000000001.tsm");
     let mut bytes = fs::read(&path).expect("read");
     bytes[12] ^= 1;
     fs::write(&path, &bytes).expect("written");
-    let moved = tidemarkd(&node, &["move-in", folder.path().to_str().expect("text")]);
+    let moved = tidemarkd(&node, &["move-in", folder.path().to_str().expect("valid UTF-8")]);
     let out = String::from_utf8_lossy(&moved.stdout);
     assert_eq!(moved.status.code(), Some(1), "{out}");
-    assert!(out.contains("autogen/2/000000001-000000001.tsm at byte 5: block: checksum"), "{out}");
-    assert_eq!(fs::read(&path).expect("read"), bytes, "the source stays as it is");
+    assert!(out.contains("autogen/2/000000001-000000001.tsm at byte 5: block checksum mismatch"), "{out}");
+    assert_eq!(fs::read(&path).expect("read"), bytes, "the import modified the source");
 }
 
-/// The folder of a server with a shard for each week.
+/// Creates an InfluxDB directory with `count` weekly shards.
 pub fn weeks(root: &Path, count: i64) {
     let groups = (0..count).map(|at| group(at as u64 + 1, at * WEEK)).collect();
     for at in 0..count {
@@ -242,33 +244,33 @@ pub fn weeks(root: &Path, count: i64) {
         policies: vec![policy("autogen", 0, groups)],
         continuous_queries: Vec::new(),
     }];
-    fs::create_dir_all(root.join("meta")).expect("made");
+    fs::create_dir_all(root.join("meta")).expect("create the directory");
     let catalogue = Catalogue { databases, ..Catalogue::default() };
     fs::write(root.join("meta/meta.db"), catalogue.to_bytes()).expect("written");
 }
 
-/// A move that is killed goes on with the groups it had not finished; what it had is neither missing nor there twice.
+/// A killed import resumes with the unfinished shard groups, without losing or duplicating values.
 #[test]
 fn a_move_killed_at_any_moment_goes_on_where_it_was() {
     const WEEKS: i64 = 40;
     let (kills, seed) = (number("TIDEMARK_MOVE_KILLS", 3), seed("TIDEMARK_KILL_SEED"));
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     weeks(folder.path(), WEEKS);
-    let from = folder.path().to_str().expect("text");
+    let from = folder.path().to_str().expect("valid UTF-8");
     let (mut random, mut killed) = (Random::new(seed), 0);
     while killed < kills {
         let mut node = Node::start("");
         node.stop();
-        // A server starts within this, and moves all within some more: kills meet every part of it.
+        // The random delay spans both server startup and the import, so kills hit every phase.
         for _ in 0..4 {
             let mut moving =
-                command(&node, &["move-in", from]).stdout(Stdio::null()).spawn().expect("it starts");
+                command(&node, &["move-in", from]).stdout(Stdio::null()).spawn().expect("spawn the child");
             std::thread::sleep(Duration::from_millis(random.below(2_000)));
             if moving.try_wait().expect("a child").is_some() {
                 break;
             }
-            moving.kill().expect("it can be killed");
-            moving.wait().expect("it ends");
+            moving.kill().expect("kill the child");
+            moving.wait().expect("wait for the child");
             killed += 1;
         }
         printed(&tidemarkd(&node, &["move-in", from]));
@@ -280,31 +282,31 @@ fn a_move_killed_at_any_moment_goes_on_where_it_was() {
     }
 }
 
-/// The service of a package has a user of its own; whoever moves data in for it is root.
+/// The packaged service has its own user, but operators run the import as root.
 #[test]
 #[ignore = "needs root: scripts/test-long ownership"]
 fn what_root_moves_in_belongs_to_whom_the_folder_belongs_to() {
     const NOBODY: u32 = 65_534;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let root = folder.path();
     source(&root.join("from"));
-    // Where this was built may be closed to others.
+    // Other users may not have access to the build directory.
     fs::copy(env!("CARGO_BIN_EXE_tidemarkd"), root.join("tidemarkd")).expect("copied");
-    fs::create_dir(root.join("data")).expect("made");
+    fs::create_dir(root.join("data")).expect("create the directory");
     for path in [root.to_owned(), root.join("data")] {
-        chown(path, Some(NOBODY), Some(NOBODY)).expect("root may");
+        chown(path, Some(NOBODY), Some(NOBODY)).expect("chown as root");
     }
     let moved = Command::new(root.join("tidemarkd"))
         .args(["move-in", "-config", "/dev/null", "from"])
         .current_dir(root)
         .output()
-        .expect("it runs");
+        .expect("run the command");
     let (out, err) = (String::from_utf8_lossy(&moved.stdout), String::from_utf8_lossy(&moved.stderr));
-    assert!(out.contains("values here") && err.is_empty(), "{out}{err}");
+    assert!(out.contains("source values") && err.is_empty(), "{out}{err}");
     let (mut folders, mut files) = (vec![root.join("data")], 0);
     while let Some(next) = folders.pop() {
         for entry in fs::read_dir(next).expect("listed").flatten() {
-            let about = fs::symlink_metadata(entry.path()).expect("there");
+            let about = fs::symlink_metadata(entry.path()).expect("the file exists");
             assert_eq!(about.uid(), NOBODY, "{}", entry.path().display());
             files += 1;
             folders.extend(about.is_dir().then(|| entry.path()));
@@ -318,7 +320,7 @@ fn an_existing_infinite_policy_is_not_shortened() {
     let mut node = Node::start("[engine]\ncores = 1");
     let source_directory = node.data().join("source");
     source(&source_directory);
-    let (from, client) = (source_directory.to_str().expect("text"), node.client());
+    let (from, client) = (source_directory.to_str().expect("valid UTF-8"), node.client());
     client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
     let check = || {
         let policies = client.query("plant", "SHOW RETENTION POLICIES");
@@ -341,11 +343,11 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
         let node = Node::start("[engine]\ncores = 1");
         let [from, work] = ["source", "tidemark-move-in"].map(|name| node.data().join(name));
         source(&from);
-        let (from, client) = (from.to_str().expect("text"), node.client());
+        let (from, client) = (from.to_str().expect("valid UTF-8"), node.client());
         if !is_legacy {
             client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
         }
-        // Some values have the wrong type, so the work directory stays.
+        // Some values have the wrong type, so the work directory is not removed.
         assert_eq!(tidemarkd(&node, &["move-in", "-host", &client.address, from]).status.code(), Some(1));
         if is_legacy {
             for name in [".tidemark-work", "paused"] {

@@ -1,4 +1,4 @@
-//! Data folders of released servers open, and answer as they did.
+//! Tests that data directories written by earlier releases still open and return the same query results.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,15 +13,15 @@ fn released() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
 
-/// A node on a copy of a folder that is kept packed.
+/// Starts a node on an unpacked copy of an archived data directory.
 fn open(archive: &Path, into: &Path, configuration: &str) -> Node {
     Node::start_prepared(configuration, on_copy(archive, into))
 }
 
-/// What a node is started with to find the copy.
+/// Unpacks an archive and returns a function that points a server command at it.
 fn on_copy(archive: &Path, into: &Path) -> impl Fn(&mut Command) + Send + Sync + 'static {
     let unpacked =
-        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status().expect("tar is there");
+        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status().expect("run tar");
     assert!(unpacked.success(), "{}", archive.display());
     let data = into.to_owned();
     move |command| {
@@ -44,22 +44,23 @@ fn check_some(node: &Node, answers: &str, when: &str, is_asked: impl Fn(&str) ->
         }
         let (database, statement) = question.split_once('|').expect("a database and a statement");
         let found = node.client().query(database, statement);
-        // For a moment after a node has died, others cannot say that they have its last writes.
+        // Just after a node dies, the others may warn that its latest writes could be missing.
         assert_eq!(found.replace(MAY_LACK_ROWS, ""), answer, "{when}: {statement}");
     }
 }
 
-/// Every folder, with the number of cores it was written by and with others; then written to, and started again.
+/// Opens each archive with its original core count and with others, then writes to it and restarts.
 #[test]
 fn folders_of_released_servers_answer_as_before() {
     let mut archives = 0;
-    for entry in std::fs::read_dir(released()).expect("the folder is there").flatten() {
+    for entry in std::fs::read_dir(released()).expect("list the archives").flatten() {
         let path = entry.path();
         let Some(name) = path.to_str().and_then(|path| path.strip_suffix(".tar.gz")) else { continue };
-        let answers = std::fs::read_to_string(format!("{name}.answers")).expect("its answers");
+        let answers = std::fs::read_to_string(format!("{name}.answers")).expect("read the expected results");
         for cores in [2, 1, 3] {
-            let folder = tempfile::tempdir().expect("a temporary folder");
-            // They would go on where they stopped, and what they compute was not there then.
+            let folder = tempfile::tempdir().expect("a directory");
+            // Disable continuous queries, which would resume and add points that the expected results do not
+            // have.
             let configuration = format!("[engine]\ncores = {cores}\n[continuous_queries]\nenabled = false\n");
             let mut node = open(&path, folder.path(), &configuration);
             check(&node, &answers, &format!("{name}, {cores} cores"));
@@ -77,12 +78,13 @@ fn folders_of_released_servers_answer_as_before() {
     assert!(archives >= 2, "{archives}");
 }
 
-/// How a single server becomes three: others join it, then its databases get more copies.
+/// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.
 #[test]
 fn a_released_server_is_joined_by_others_that_take_over_when_it_dies() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let prepare = on_copy(&released().join("a2fd99d-killed.tar.gz"), folder.path());
-    let answers = std::fs::read_to_string(released().join("a2fd99d-killed.answers")).expect("its answers");
+    let answers = std::fs::read_to_string(released().join("a2fd99d-killed.answers"))
+        .expect("read the expected results");
     let configuration = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false\n";
     let mut first = Node::start_member_at("127.0.0.1", free_port(), "", configuration, prepare);
     let join = || {
@@ -96,8 +98,10 @@ fn a_released_server_is_joined_by_others_that_take_over_when_it_dies() {
     };
     let others = [join(), join()];
     for node in &others {
-        wait_until("it knows all", || node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6);
-        check(node, &answers, "asked through a node that has joined");
+        wait_until("the node sees all members as up", || {
+            node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6
+        });
+        check(node, &answers, "queried through a joined node");
     }
 
     for (database, policy) in [("one", "autogen"), ("one", "long"), ("two", "main"), ("two", "short")] {
@@ -114,17 +118,20 @@ fn a_released_server_is_joined_by_others_that_take_over_when_it_dies() {
         let databases = answer["results"][0]["series"].as_array().expect("databases");
         databases.iter().flat_map(|one| one["values"].as_array().expect("shards")).all(has_three)
     };
-    // New owners are looked for every few seconds, and fetch nothing before writes that do not know them have ended.
-    wait_within(Duration::from_secs(60), "all shards have three copies", all_have_three);
+    // New replicas are assigned every few seconds, and start copying only after writes that predate the
+    // assignment have finished.
+    wait_within(Duration::from_secs(60), "all shards have three replicas", all_have_three);
     first.kill();
     for node in &others {
-        check_some(node, &answers, "the first one is gone", |question| !question.contains("POLICIES"));
+        check_some(node, &answers, "after the first node was killed", |question| {
+            !question.contains("POLICIES")
+        });
     }
 }
 
 #[test]
 fn users_of_released_servers_log_in() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let node = open(&released().join("a2fd99d-stopped.tar.gz"), folder.path(), "auth-enabled = true\n");
     let status = |user: &str, password: &str, statement: &str| {
         let path = format!("/query?db=one&u={user}&p={password}&q={statement}");

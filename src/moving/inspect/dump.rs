@@ -1,4 +1,4 @@
-//! What stands in one TSM file.
+//! `inspect dump`: prints the index or the values of one TSM file.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -12,11 +12,11 @@ use super::super::{Result, named};
 use super::rows::Walk;
 use super::{Damages, rows};
 
-/// Whether nothing is damaged.
+/// Dumps a file and returns whether it is free of corruption.
 pub fn run(path: &Path, with_values: bool) -> Result<bool> {
     let absolute = path.canonicalize().map_err(named(path))?;
     if !absolute.is_file() {
-        return Err(format!("{}: no TSM file, but a folder", path.display()));
+        return Err(format!("{}: expected a TSM file, found a directory", path.display()));
     }
     let disk = PlainDisk::new(absolute.parent().unwrap_or(Path::new("/")));
     let name = absolute.to_string_lossy();

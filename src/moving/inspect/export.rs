@@ -1,9 +1,9 @@
-//! Line protocol of all that is there, with the heading that `-import` reads.
+//! `inspect export`: writes all data as line protocol, with the header that `-import` expects.
 //!
-//! A shard with one file and no deletes is read as it is; else its files are made one first, in the folder for temporary files, so that
-//! every point comes once. Where that fails, because something is damaged, file after file comes as far as it can be read, the
-//! oldest first: whoever imports the lines in this order has the newest values. Of a server that was killed the write-ahead logs are
-//! brought into files before (in_wal.rs).
+//! A shard with one file and no tombstones is read directly. Other shards are first compacted into one
+//! temporary file, so that each point appears once. If corruption prevents that, the readable parts of each
+//! file are exported, oldest file first, so importing the lines in order leaves the newest values. A server's
+//! WALs are replayed into temporary files beforehand.
 
 use std::fs;
 use std::io::{self, BufWriter, Write};
@@ -27,7 +27,7 @@ use crate::influxql::quote_ident;
 use crate::shell::export::{policy_statement, put_context};
 use crate::shell::export_file::ExportFile;
 
-/// Whether nothing is damaged.
+/// Runs the export and returns whether the data is free of corruption.
 pub fn run(place: &mut Place, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
     let scratch = Scratch::new()?;
     if !place.is_backup {
@@ -91,7 +91,7 @@ fn all(
     let mut context = None;
     for shard in shards {
         let Some(known) = &shard.known else {
-            errln!("note: left out: {}, which the catalogue does not know", shard.folder());
+            errln!("note: skipped {}, which is not in the metadata", shard.folder());
             continue;
         };
         if context != Some(known.policy.id) {
@@ -105,7 +105,7 @@ fn all(
     Ok(())
 }
 
-/// `made`: where its files are made one.
+/// Exports one shard. `merged` is the path for its compacted file.
 fn export_shard(
     place: &Place,
     shard: &Shard,
@@ -116,7 +116,7 @@ fn export_shard(
     match block_on(whole_file(&place.disk, &shard.folder(), made)) {
         Ok(None) => return Ok(()),
         Ok(Some(file)) => return export_file(place, &file, &[], 0, out, damages),
-        // It is told where the files are read one by one.
+        // Reading the files individually below reports the error.
         Err(tidemark_engine::Error::Corrupted { .. } | tidemark_engine::Error::Io { .. }) => {}
         Err(error) => return Err(io::Error::other(error.to_string())),
     }

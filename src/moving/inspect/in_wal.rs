@@ -1,5 +1,6 @@
-//! What a killed server has in its write-ahead logs and in no file yet: it goes into files as at the next start, which alone knows what
-//! deletes, refused rows and late ones come to. The server's folder stays as it is: what changes stands in another one.
+//! Replays a stopped server's WALs into TSM files with the normal startup code, so that deletes, rejected
+//! rows and late writes have the same effect. The server's directory is not modified; all changes go to an
+//! overlay.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -16,20 +17,21 @@ use super::super::Result;
 use super::Damages;
 use super::place::{Place, damage_text};
 
-/// Memory for rows on their way.
+/// Memory budget for the replay.
 const BYTES: u64 = 256 << 20;
 
-/// Segments of a log that nobody writes to.
+/// Segment size of the new WAL, which receives no writes.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Brings what the logs have of these shards into files; what is damaged in them. `mark`: see [`Store::set_mark`].
+/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. For `mark`, see
+/// [`Store::set_mark`].
 async fn replay(
     disk: &PlainDisk,
     wals: Vec<u64>,
     shards: HashSet<u64>,
     mark: u64,
 ) -> tidemark_engine::Result<Vec<Damage>> {
-    // A new core has all that the logs of former ones hold in files before it is open.
+    // A store with a new WAL id flushes the contents of all earlier WALs while it opens.
     let new = wals.last().map_or(0, |last| last + 1);
     let options = StoreOptions {
         wal_ids_replayed: wals,
@@ -46,7 +48,8 @@ async fn replay(
     Ok(damages.chain(store.take_damages()).collect())
 }
 
-/// From now on `place` shows everything in files; what that changes goes into the folder `changes`.
+/// Replays the WALs, so that `layout` sees all data in TSM files. Changed files go in the `changes`
+/// directory.
 pub fn bring_into_files(place: &mut Place, changes: &Path) -> Result<()> {
     let wals = place.numbers("wal")?;
     if wals.is_empty() {
@@ -58,14 +61,14 @@ pub fn bring_into_files(place: &mut Place, changes: &Path) -> Result<()> {
     shards.retain(|shard| shard.known.as_ref().is_some_and(|known| known.group.deleted_at.is_none()));
     for shard in &shards {
         if place.manifest(shard, &mut Damages::default()).is_none() {
-            // Nobody knows what its files were: the logs still have the newest rows.
+            // Without a manifest the shard's files are unusable, but the WALs still have its newest rows.
             let folder = shard.folder();
-            place.damages.push(format!("{}/{folder}/manifest: it cannot be read", place.root.display()));
+            place.damages.push(format!("{}/{folder}/manifest: unreadable", place.root.display()));
             // This only hides the files in the overlay.
             block_on(remove_own_files(&place.disk, &folder, |_| true)).map_err(|error| error.to_string())?;
         }
     }
-    // Other nodes may have sent rows in another order than that of their versions.
+    // In a cluster, rows may have arrived out of version order.
     let mark = if place.catalogue.nodes.len() > 1 { 0 } else { MARK_ALONE };
     let known = shards.iter().map(|shard| shard.id).collect();
     match block_on(replay(&place.disk, wals, known, mark)) {
@@ -74,7 +77,7 @@ pub fn bring_into_files(place: &mut Place, changes: &Path) -> Result<()> {
             place.damages.extend(damages.into_iter().map(told));
         }
         Err(error) => {
-            let damage = format!("the write-ahead logs cannot be read: {}", place.place_of(&error));
+            let damage = format!("failed to read the WALs: {}", place.place_of(&error));
             place.damages.push(damage);
             place.disk = before;
         }
@@ -95,14 +98,14 @@ mod tests {
 
     use super::*;
 
-    /// The value of a point of which the log has two writes, by their clocks.
+    /// Returns the surviving value after replaying two writes of one point with these HLC timestamps.
     async fn kept(clocks: [u64; 2], mark: u64) -> ColumnData {
         let (root, changes) =
-            (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
         let disk = PlainDisk::new(root.path());
-        disk.create_dir_all("wal").await.expect("made");
+        disk.create_dir_all("wal").await.expect("create the directory");
         let replay = WalReplay::open(disk.clone(), 3, WalOptions::default()).await.expect("an empty log");
-        let (wal, _) = replay.finish(0).await.expect("it goes on");
+        let (wal, _) = replay.finish(0).await.expect("finish the replay");
         for clock in clocks {
             let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
             let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"v"[..])].into_iter());

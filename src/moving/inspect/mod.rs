@@ -1,15 +1,15 @@
-//! `tidemarkd inspect`: what is in the data folder of a stopped server, or in a backup. Nothing there is changed, and nothing is
-//! held in memory that grows with the data.
+//! `tidemarkd inspect`: examines a stopped server's data directory or a backup. It never modifies them, and
+//! its memory use does not grow with the data.
 //!
 //! ```text
-//! place.rs    the folders, the catalogue, and which shards there are
-//! report.rs   sizes and counts, by group of shards or by measurement
-//! verify.rs   every byte against its checksum
+//! place.rs    locates the directories, metadata and shards
+//! report.rs   sizes and counts by shard group or measurement
+//! verify.rs   checksum verification
 //! dump.rs     the series and blocks of one file
-//! export.rs   line protocol
-//! in_wal.rs   what stands in write-ahead logs alone is brought into files, aside
-//! scratch.rs  a folder for files on the way
-//! rows.rs     rows of a file; behind damage it goes on
+//! export.rs   line protocol export
+//! in_wal.rs   WAL replay into an overlay directory
+//! scratch.rs  the temporary directory
+//! rows.rs     reads a file's rows, skipping corrupt parts
 //! ```
 
 mod dump;
@@ -61,7 +61,7 @@ FOLDER is a backup, or a server's data folder; without it the configuration says
 The exit code is 1 when something is damaged.
 ";
 
-/// Runs it to its end.
+/// Runs `inspect`. Exits with 1 if it fails or finds corruption.
 pub fn inspect(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
     match run(arguments, found_config) {
         Ok(true) => ExitCode::SUCCESS,
@@ -75,7 +75,7 @@ pub fn inspect(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> E
 
 const COMMANDS: [&str; 4] = ["report", "verify", "dump", "export"];
 
-/// Whether nothing is damaged.
+/// Runs a subcommand and returns whether the data is free of corruption.
 fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bool> {
     let with_value = ["config", "database", "db", "retention", "rp", "path"];
     let Some(mut flags) = Flags::read(arguments, &with_value, &["measurements", "values", "compressed"])?
@@ -92,10 +92,12 @@ fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bo
     let folder = match flags.places.as_slice() {
         [] => None,
         [folder] => Some(folder.clone()),
-        [_, more, ..] => return Err(format!("one FOLDER at a time: {}", more.display())),
+        [_, more, ..] => {
+            return Err(format!("unexpected argument {}: expected one directory", more.display()));
+        }
     };
     if command == "dump" {
-        let file = folder.ok_or("name the TSM file: `tidemarkd inspect dump FILE`")?;
+        let file = folder.ok_or("missing TSM file; usage: `tidemarkd inspect dump FILE`")?;
         return dump::run(&file, flags.is_on("values"));
     }
     let config = flags.path("config").or_else(found_config);
@@ -112,22 +114,24 @@ fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bo
     }
 }
 
-/// Whoever reads the output may have enough of it.
+/// Converts an output error to a message. Ignores a broken pipe, because the reader may exit early.
 fn ended(written: io::Result<()>) -> Result<()> {
     match written {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(format!("the output: {error}")),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(format!("failed to write output: {error}"))
+        }
         _ => Ok(()),
     }
 }
 
-/// Damage that was found: told at once, and counted.
+/// Prints and counts corruption as it is found.
 #[derive(Debug, Default)]
 struct Damages(u64);
 
 impl Damages {
     fn tell(&mut self, damage: impl std::fmt::Display) {
         self.0 += 1;
-        errln!("damaged: {damage}");
+        errln!("corrupt: {damage}");
     }
 
     fn is_none(&self) -> bool {

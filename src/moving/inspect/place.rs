@@ -1,4 +1,4 @@
-//! Where the data lies that is looked at, and which shards there are.
+//! Locates the metadata and shards to inspect.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -17,25 +17,25 @@ use crate::config::Effective;
 use crate::meta::store::stopped;
 use crate::meta::{Data, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
 
-/// A server's folders, or a backup.
+/// The directories and metadata of a stopped server or a backup.
 pub struct Place {
     /// Holds `data/<group>/<shard>`.
     pub root: PathBuf,
     pub disk: PlainDisk,
     pub catalogue: Arc<Data>,
     pub is_backup: bool,
-    /// Nothing was chosen out of it.
+    /// True unless a database or retention policy filter was applied.
     is_whole: bool,
-    /// What is wrong with the catalogue.
+    /// Corruption found in the metadata or during WAL replay.
     pub damages: Vec<String>,
-    /// No server starts here meanwhile.
+    /// Prevents a server from starting during the inspection.
     _lock: Option<File>,
 }
 
-/// A shard that has a folder.
+/// A shard to inspect.
 #[derive(Debug, Clone)]
 pub struct Shard {
-    /// `None`: the catalogue does not know it.
+    /// `None` if the shard is not in the metadata.
     pub known: Option<Known>,
     pub group: u64,
     pub id: u64,
@@ -49,16 +49,16 @@ pub struct Known {
 }
 
 impl Shard {
-    /// Below the root.
+    /// Returns the shard's directory, relative to the root.
     pub fn folder(&self) -> String {
         format!("data/{}/{}", self.group, self.id)
     }
 
-    /// The policy it is of, as people name it.
+    /// Returns `database.policy` for display.
     pub fn policy(&self) -> String {
         match &self.known {
             Some(known) => format!("{}.{}", known.database.name, known.policy.name),
-            None => "unknown to the catalogue".to_owned(),
+            None => "(not in metadata)".to_owned(),
         }
     }
 }
@@ -69,20 +69,25 @@ impl Place {
             if folder.join(CATALOGUE).is_file() {
                 return Ok(Self::of_backup(folder));
             }
-            // The meta folder stands in the data folder, or beside it.
+            // The meta directory is either inside the data directory or next to it.
             let beside = folder.parent().unwrap_or(Path::new("."));
             let meta = [folder, beside].map(|folder| folder.join("meta"));
             let meta = meta.into_iter().find(|meta| meta.join("journal").is_dir());
             let is_data = folder.join("data").is_dir() || folder.join("wal").exists();
             return match meta.filter(|_| is_data) {
                 Some(meta) => Self::of_server(folder, &meta),
-                None => Err(format!("{}: no backup, and no data folder of a server", folder.display())),
+                None => {
+                    Err(format!("{} is neither a backup nor a server's data directory", folder.display()))
+                }
             };
         }
         let config = Effective::load(config, |name| std::env::var(name).ok());
         let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
         if !config.meta.dir.join("journal").is_dir() {
-            return Err(format!("{}: no catalogue; -config names another server", config.meta.dir.display()));
+            return Err(format!(
+                "{}: no metadata found; use -config to select another server",
+                config.meta.dir.display()
+            ));
         }
         Self::of_server(&config.data.dir, &config.meta.dir)
     }
@@ -114,7 +119,7 @@ impl Place {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(format!(
-                    "a server runs on {}: stop it, or inspect a backup of it",
+                    "a server is running on {}; stop it, or inspect a backup instead",
                     folder.display()
                 ));
             }
@@ -137,7 +142,7 @@ impl Place {
         })
     }
 
-    /// Leaves of the catalogue what is asked for; an empty name stands for all.
+    /// Restricts the metadata to a database and retention policy. An empty name matches all.
     pub fn choose(&mut self, database: &str, policy: &str) -> Result<()> {
         if database.is_empty() && policy.is_empty() {
             return Ok(());
@@ -157,7 +162,7 @@ impl Place {
         }
     }
 
-    /// Shards with a folder, by policy and time. Those that the catalogue does not know come last.
+    /// Returns the shards on disk, ordered by policy and time. Shards that are not in the metadata come last.
     pub fn shards(&self) -> Result<Vec<Shard>> {
         let mut folders = BTreeSet::new();
         for group in self.numbers("data")? {
@@ -169,7 +174,8 @@ impl Place {
         shards.retain(|shard| {
             let is_there = folders.remove(&(shard.group, shard.id));
             let is_live = shard.known.as_ref().is_some_and(|known| known.group.deleted_at.is_none());
-            // A backup has them all; a server has those it owns, once there is something in their files.
+            // A backup must contain every live shard. A server has only the shards that it owns and has
+            // flushed.
             is_there || self.is_backup && is_live
         });
         let unknown = folders.into_iter().filter(|_| self.is_whole);
@@ -177,7 +183,7 @@ impl Place {
         Ok(shards)
     }
 
-    /// Numbers that are names in a folder, ascending; none where there is no such folder.
+    /// Returns the numeric entry names of a directory in ascending order, or none if it does not exist.
     pub fn numbers(&self, folder: &str) -> Result<Vec<u64>> {
         let entries = block_on(self.disk.list(folder)).map_err(|error| error.to_string())?;
         let mut numbers: Vec<u64> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
@@ -185,7 +191,7 @@ impl Place {
         Ok(numbers)
     }
 
-    /// All that the catalogue has, there or not.
+    /// Returns all shards in the metadata, whether or not they are on disk.
     pub fn known_shards(&self) -> Vec<Shard> {
         let mut shards = Vec::new();
         for database in &self.catalogue.databases {
@@ -208,12 +214,12 @@ impl Place {
         shards
     }
 
-    /// The manifest of a shard; `None`: it is damaged.
+    /// Reads a shard's manifest. If it is missing or corrupt, reports that and returns `None`.
     pub fn manifest(&self, shard: &Shard, damages: &mut Damages) -> Option<Manifest> {
         let folder = shard.folder();
         let entries = block_on(self.disk.list(&folder)).unwrap_or_default();
         if self.is_backup && !entries.iter().any(|entry| entry.name == "manifest") {
-            damages.tell(format!("{}/{folder}: its manifest is missing", self.root.display()));
+            damages.tell(format!("{}/{folder}: manifest is missing", self.root.display()));
             return None;
         }
         match block_on(Manifest::read(&self.disk, &folder, &entries)) {
@@ -225,7 +231,7 @@ impl Place {
         }
     }
 
-    /// An error with the whole path of the file it is about.
+    /// Formats an error, with the full path of a corrupt file.
     pub fn place_of(&self, error: &tidemark_engine::Error) -> String {
         match error {
             tidemark_engine::Error::Corrupted { file, offset, what } => {

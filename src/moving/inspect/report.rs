@@ -1,4 +1,4 @@
-//! Sizes and counts.
+//! `inspect report`: prints sizes and counts.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -35,7 +35,7 @@ impl Sums {
     }
 }
 
-/// A line for each group of shards; whether nothing is damaged.
+/// Prints a line per shard group. Returns whether the data is free of corruption.
 pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
     let mut damages = begin(place);
     outln!(
@@ -82,7 +82,7 @@ pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
     }
     outln!(
         "{:>43} {:>6} {:>9} {:>10} {:>14} {:>10}",
-        "in all",
+        "total",
         all.files,
         all.blocks,
         "",
@@ -92,7 +92,7 @@ pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
     Ok(damages.is_none())
 }
 
-/// A line for each measurement; whether nothing is damaged.
+/// Prints a line per measurement. Returns whether the data is free of corruption.
 pub fn by_measurement(place: &Place, shards: &[Shard]) -> Result<bool> {
     let mut damages = begin(place);
     outln!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
@@ -119,11 +119,11 @@ pub fn by_measurement(place: &Place, shards: &[Shard]) -> Result<bool> {
     Ok(damages.is_none())
 }
 
-/// What the catalogue has.
+/// Prints a summary of the metadata and any corruption in it.
 fn begin(place: &Place) -> Damages {
     let (catalogue, mut damages) = (&place.catalogue, Damages::default());
     place.damages.iter().for_each(|damage| damages.tell(damage));
-    let kind = if place.is_backup { "backup" } else { "data folder" };
+    let kind = if place.is_backup { "backup" } else { "data directory" };
     let nodes = catalogue.nodes.len();
     outln!(
         "{}: {kind} of {}, {} databases, {} users\n",
@@ -135,7 +135,7 @@ fn begin(place: &Place) -> Damages {
     damages
 }
 
-/// The files of a shard that can be opened.
+/// Opens a shard's files, reporting and skipping those that fail.
 fn open(place: &Place, shard: &Shard, damages: &mut Damages) -> Vec<Reader> {
     let Some(manifest) = place.manifest(shard, damages) else { return Vec::new() };
     let mut readers = Vec::with_capacity(manifest.files.len());
@@ -149,7 +149,7 @@ fn open(place: &Place, shard: &Shard, damages: &mut Damages) -> Vec<Reader> {
     readers
 }
 
-/// Series of several files, each once.
+/// Counts the distinct series in several files.
 async fn count_series(readers: &[Reader]) -> tidemark_engine::Result<u64> {
     if let [reader] = readers {
         return Ok(u64::from(reader.meta().series));

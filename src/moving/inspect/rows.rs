@@ -1,4 +1,4 @@
-//! The rows of a file, series by series. What is damaged is told and passed over; everything else comes.
+//! Reads the rows of a TSM file by series. Corrupt parts are reported and skipped.
 
 use std::io;
 use std::rc::Rc;
@@ -10,19 +10,19 @@ use tidemark_engine::tsm::{BlockRows, FieldId, Schema, SeriesCursor, SeriesEntry
 
 use crate::line_protocol::format::put_point;
 
-/// The series of a file, one after the other. What is damaged is told and passed over.
+/// A cursor over a file's series that reports and skips corrupt index pages.
 pub struct Walk {
     pub schema: Rc<Schema>,
-    /// The one at hand.
+    /// The current series.
     pub series: SeriesEntry,
     cursor: SeriesCursor<PlainDisk>,
 }
 
 impl Walk {
-    /// `None`: without the schema no field has a name.
+    /// Creates a cursor. Returns `None` if the schema is unreadable, because field names are then unknown.
     pub async fn begin(reader: &TsmReader<PlainDisk>, damage: &mut dyn FnMut(Error)) -> Option<Self> {
         match reader.schema().await {
-            // Page by page: a damaged one takes no other along.
+            // Read one page at a time, so that a corrupt page does not affect the others.
             Ok(schema) => Some(Self { schema, series: SeriesEntry::default(), cursor: reader.cursor(b"") }),
             Err(error) => {
                 damage(error);
@@ -31,7 +31,7 @@ impl Walk {
         }
     }
 
-    /// Goes to the next series; false at the end.
+    /// Advances to the next series. Returns false at the end.
     pub async fn next(&mut self, damage: &mut dyn FnMut(Error)) -> bool {
         loop {
             match self.cursor.next_into(&mut self.series).await {
@@ -45,14 +45,14 @@ impl Walk {
     }
 }
 
-/// Rows of one series, and what its columns are called.
+/// Rows of one series, with the schema that names their columns.
 pub struct Found<'a> {
     pub key: &'a [u8],
     pub schema: &'a Schema,
     pub rows: BlockRows,
 }
 
-/// Hands out all rows of a file that can be read.
+/// Passes every readable row of a file to `out`.
 pub async fn each(
     reader: &TsmReader<PlainDisk>,
     damage: &mut dyn FnMut(Error),
@@ -65,7 +65,7 @@ pub async fn each(
         while !blocks.is_empty() {
             let run = match reader.read_blocks(blocks, Wanted::All).await {
                 Ok(run) => run,
-                // One of them is damaged; the others are not.
+                // Some block in the batch is corrupt, so read the first one alone.
                 Err(_) => match reader.read_block(&blocks[0], Wanted::All).await {
                     Ok(rows) => vec![rows],
                     Err(error) => {
@@ -85,7 +85,7 @@ pub async fn each(
 }
 
 impl Found<'_> {
-    /// Appends a line for each row whose time is wanted.
+    /// Appends line protocol for each row whose timestamp passes `is_wanted`.
     pub fn put_lines(&self, is_wanted: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
         let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();
         let columns = self.rows.columns.iter().map(|(field, column)| (name_of(*field), column));

@@ -1,4 +1,4 @@
-//! A folder of its own among the temporary ones, for one user; it goes with this.
+//! A private temporary directory that is deleted on drop.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -17,7 +17,7 @@ impl Scratch {
                 std::env::temp_dir().join(format!("tidemark-inspect-{}-{tried}", std::process::id()));
             match DirBuilder::new().mode(0o700).create(&folder) {
                 Ok(()) => return Ok(Self(folder)),
-                // Of a process that was killed, and had the same number.
+                // A killed process with the same pid left this directory behind.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => tried += 1,
                 Err(error) => return Err(named(&folder)(error)),
             }

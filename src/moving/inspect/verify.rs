@@ -1,4 +1,5 @@
-//! Everything is read and compared with its checksums: the catalogue, manifests, TSM files, types of fields, write-ahead logs.
+//! `inspect verify`: checks the checksums of the metadata, manifests, TSM files, field type journals and
+//! WALs.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
@@ -17,14 +18,14 @@ use super::super::report::size;
 use super::Damages;
 use super::place::{Place, Shard, damage_text};
 
-/// Files and bytes that were read.
+/// Counts of the files and bytes verified so far.
 #[derive(Default)]
 struct Read {
     files: u64,
     bytes: u64,
 }
 
-/// Whether nothing is damaged.
+/// Verifies the shards and WALs. Returns whether they are free of corruption.
 pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
     let (started, mut read, mut damages) = (Instant::now(), Read::default(), Damages::default());
     place.damages.iter().for_each(|damage| damages.tell(damage));
@@ -49,8 +50,8 @@ pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
             read.files - files,
             size(read.bytes - bytes),
             match damages.0 - before {
-                0 => "sound".to_owned(),
-                damaged => format!("{damaged} damaged"),
+                0 => "ok".to_owned(),
+                damaged => format!("{damaged} corrupt"),
             }
         );
     }
@@ -65,8 +66,8 @@ pub fn run(place: &Place, shards: &[Shard]) -> Result<bool> {
         size(read.bytes),
         started.elapsed().as_secs(),
         match damages.0 {
-            0 => "everything is sound".to_owned(),
-            damaged => format!("{damaged} damaged"),
+            0 => "no corruption found".to_owned(),
+            damaged => format!("{damaged} corrupt"),
         }
     );
     Ok(damages.is_none())
@@ -83,7 +84,7 @@ fn check_file(place: &Place, shard: &Shard, file: &FileEntry, read: &mut Read, d
         let meta = reader.meta();
         if (meta.bytes, meta.rows) != (file.bytes, file.rows) {
             let path = place.root.join(&path);
-            damages.tell(format!("{}: another file than the manifest names", path.display()));
+            damages.tell(format!("{}: size or row count does not match the manifest", path.display()));
         }
         let (mut scrub, pace) = (Scrub::new(reader), Pace::new());
         while let Some(checked) = scrub.step(&pace).await {
@@ -95,7 +96,8 @@ fn check_file(place: &Place, shard: &Shard, file: &FileEntry, read: &mut Read, d
     });
 }
 
-/// Files that the manifest does not name are no damage: a kill leaves them, and the next start removes them.
+/// Lists files that are not in the manifest. They are harmless: a crash leaves them behind, and the next
+/// startup removes them.
 fn note_others(place: &Place, shard: &Shard, manifest: &Manifest) {
     let named: BTreeSet<String> = manifest.files.iter().map(|file| file_name(file.id)).collect();
     for entry in block_on(place.disk.list(&shard.folder())).unwrap_or_default() {
@@ -123,7 +125,8 @@ fn tell_journal(place: &Place, read: tidemark_engine::Result<ReplayReport>, dama
     }
 }
 
-/// `replayed`: of each shard, up to where which log is in its files.
+/// Verifies one WAL. `replayed` maps each shard to the (WAL id, sequence) pairs already stored in its TSM
+/// files.
 async fn check_wal(place: &Place, wal: u64, replayed: &HashMap<u64, Vec<(u64, u64)>>, damages: &mut Damages) {
     let mut replay = match WalReplay::open(place.disk.clone(), wal, WalOptions::default()).await {
         Ok(replay) => replay,
@@ -147,9 +150,12 @@ async fn check_wal(place: &Place, wal: u64, replayed: &HashMap<u64, Vec<(u64, u6
         }
     }
     let report = replay.report().clone();
-    outln!("write-ahead log {wal}: {} records, {waiting} entries that are in no file yet", report.records);
+    outln!("WAL {wal}: {} records, {waiting} entries not yet in TSM files", report.records);
     if let Some((file, offset)) = &report.torn {
-        outln!("note: {file} is cut off at byte {offset}, as after a kill: that was not acknowledged");
+        outln!(
+            "note: {file} is truncated at byte {offset}, probably by a crash; the lost write was not \
+             acknowledged"
+        );
     }
     tell_journal(place, Ok(report), damages);
 }
