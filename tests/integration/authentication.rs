@@ -1,4 +1,4 @@
-//! Who may do what, by every way to say who one is, on every listener.
+//! Authentication and authorization, for every credential type and listener.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -23,9 +23,10 @@ fn node_with_users(more: &str) -> Node {
     let client = node.client();
     let first = "CREATE USER root WITH PASSWORD 'ro:ot' WITH ALL PRIVILEGES";
     assert_eq!(ask(&client, "", &[], first).body.trim_end(), r#"{"results":[{"statement_id":0}]}"#);
-    let more = "CREATE DATABASE db; CREATE DATABASE other; CREATE USER reader WITH PASSWORD 'r'; CREATE USER writer WITH \
-                PASSWORD 'w'; GRANT READ ON db TO reader; GRANT WRITE ON db TO writer";
-    let reply = ask(&client, "u=root&p=ro:ot", &[], more);
+    let setup = "CREATE DATABASE db; CREATE DATABASE other; CREATE USER reader WITH PASSWORD 'r'; \
+                 CREATE USER writer WITH PASSWORD 'w'; GRANT READ ON db TO reader; \
+                 GRANT WRITE ON db TO writer";
+    let reply = ask(&client, "u=root&p=ro:ot", &[], setup);
     assert!(reply.status == 200 && !reply.body.contains("error"), "{}", reply.body);
     node
 }
@@ -84,7 +85,7 @@ fn each_way_to_say_who_one_is_is_understood_and_wrong_ones_are_refused() {
         ("u=root&p=ro:ot", String::new(), 200, ""),
         ("u=root&p=wrong", String::new(), 401, "authorization failed"),
         ("u=nobody&p=x", String::new(), 401, "authorization failed"),
-        // A password without a user is none.
+        // A password without a username does not count as credentials.
         ("p=x", String::new(), 401, "unable to parse authentication credentials"),
         ("", "Basic cm9vdDpybzpvdA==".into(), 200, ""),
         ("", "Basic OnBhc3M=".into(), 401, "username required"),
@@ -198,7 +199,7 @@ fn rights_are_those_of_the_statement_and_its_databases() {
         assert_eq!(reply.status, status, "{statement}: {}", reply.body);
         assert!(text.is_empty() || reply.body.trim_end() == text, "{statement}: {}", reply.body);
     }
-    // Only the databases one may see.
+    // Lists only the databases that the user can access.
     let shown = ask(&client, "u=reader&p=r", &[], "SHOW DATABASES").body;
     assert!(shown.contains(r#"[["db"]]"#), "{shown}");
 
@@ -210,7 +211,7 @@ fn rights_are_those_of_the_statement_and_its_databases() {
     assert_eq!(write("u=writer&p=w", "other").status, 403);
     assert_eq!(write("", "db").status, 401);
 
-    // A new password and a revoked right hold at once, whatever was remembered.
+    // Password changes and revocations take effect immediately, despite the credential cache.
     ask(&client, "u=root&p=ro:ot", &[], "SET PASSWORD FOR writer = 'w2'");
     assert_eq!(write("u=writer&p=w", "db").status, 401);
     assert_eq!(write("u=writer&p=w2", "db").status, 204);
@@ -220,7 +221,7 @@ fn rights_are_those_of_the_statement_and_its_databases() {
 
 #[test]
 fn every_endpoint_has_a_policy() {
-    // With this key, being on the same machine is not enough for the debug endpoints.
+    // With `pprof-auth-enabled`, the debug endpoints require credentials even from localhost.
     let node = node_with_users("pprof-auth-enabled = true\nping-auth-enabled = true\n");
     let client = node.client();
     for (method, path, nobody, reader) in [
@@ -237,7 +238,7 @@ fn every_endpoint_has_a_policy() {
         ("POST", "/data/process_continuous_queries", 401, 403),
     ] {
         let status = |headers: &[_]| client.request(method, path, headers, b"").status;
-        assert_eq!(status(&[]), nobody, "{path} by nobody");
+        assert_eq!(status(&[]), nobody, "{path} without credentials");
         assert_eq!(status(&[("Authorization", "Token reader:r")]), reader, "{path} by a reader");
         let root = status(&[("Authorization", "Token root:ro:ot")]);
         assert!(root < 300 || path.contains("prom"), "{path} by an administrator: {root}");

@@ -1,19 +1,4 @@
-//! The requests that well-known clients send, with the answers of a real InfluxDB.
-//!
-//! `cases/*.case` hold requests one after the other, a file for each client:
-//!
-//!     -- a comment
-//!     POST /write?db=x            blanks and quotes need no escapes
-//!     Content-Type: text/plain    headers; with `Content-Encoding: gzip` the body is compressed
-//!     | m v=1                     lines of the body
-//!     & q=SHOW DATABASES          or fields of a form
-//!     => 204                      the status
-//!     X-Influxdb-Version:         headers; without a value, any
-//!     | {"results":…}             the body; without lines, none
-//!
-//! The answers are recorded: `TIDEMARK_CASES_RECORD=HOST:PORT` plays the files against the server there and writes what it
-//! answers into them. Requests that begin with `1.8` are not for the older server that is at hand; their answers are
-//! written by hand.
+//! Replays requests from well-known clients and compares the responses with InfluxDB's.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -61,7 +46,7 @@ fn parse(text: &str) -> Vec<Case> {
                     let (method, path) = request.unwrap_or(line).split_once(' ').expect("method and path");
                     (case.method, case.path) = (method.to_owned(), path.to_owned());
                 } else {
-                    let header = header(line).unwrap_or_else(|| panic!("{line:?} is no header"));
+                    let header = header(line).unwrap_or_else(|| panic!("invalid header: {line:?}"));
                     if is_answer { &mut case.wanted_headers } else { &mut case.headers }.push(header);
                 }
             }
@@ -71,7 +56,7 @@ fn parse(text: &str) -> Vec<Case> {
 }
 
 impl Case {
-    /// Encodes what may not stand in a request line.
+    /// Returns the path, percent-encoding characters that are not allowed in a request line.
     fn target(&self) -> String {
         let plain = |c: char| c.is_ascii_graphic() && !"\"<>{}|\\^`+;".contains(c);
         self.path.chars().map(|c| if plain(c) { c.to_string() } else { encode(&c.to_string()) }).collect()
@@ -91,8 +76,8 @@ impl Case {
         }
         if headers.contains(&("Content-Encoding", "gzip")) {
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-            encoder.write_all(&body).expect("a vector takes all");
-            body = encoder.finish().expect("a vector takes all");
+            encoder.write_all(&body).expect("writing to a Vec cannot fail");
+            body = encoder.finish().expect("writing to a Vec cannot fail");
         }
         client.request(&self.method, &self.target(), &headers, &body)
     }
@@ -124,7 +109,7 @@ impl Case {
     }
 }
 
-/// Asks a real server and keeps what it says.
+/// Sends the requests to a reference server and saves its responses in `file`.
 fn record(file: &Path, mut cases: Vec<Case>, client: &Client) {
     let mut out = String::new();
     for case in &mut cases {
@@ -143,7 +128,7 @@ fn record(file: &Path, mut cases: Vec<Case>, client: &Client) {
 
 fn play(name: &str) {
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/integration/cases/{name}.case"));
-    let cases = parse(&std::fs::read_to_string(&file).expect("a file of cases"));
+    let cases = parse(&std::fs::read_to_string(&file).expect("the case file is readable"));
     if let Ok(address) = std::env::var("TIDEMARK_CASES_RECORD") {
         return record(&file, cases, &Client { address });
     }
@@ -186,7 +171,7 @@ fn answers_that_clients_match_on() {
     play("answers");
 }
 
-/// What Telegraf's `inputs.influxdb` reads: an object of statistics, and numbers of memory that are integers.
+/// Telegraf's `inputs.influxdb` expects an object of statistics and integer memory counters.
 #[test]
 fn debug_vars_have_the_shape_that_telegraf_reads() {
     let node = Node::start("");
@@ -212,14 +197,14 @@ fn debug_vars_have_the_shape_that_telegraf_reads() {
     assert_eq!(members["write"]["values"]["writeOk"], 1);
 }
 
-/// Requests of all connections, whichever core serves them.
+/// The counts cover connections on all cores.
 #[test]
 fn debug_requests_count_by_user_and_address() {
     let node = Node::start("[engine]\ncores = 2\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let mut seconds = 1;
-    // On a busy machine the requests may come before the counting or behind it: then it is tried again, with more time.
+    // On a busy machine the requests may miss the sampling window, so retry with a longer one.
     wait_until("all requests are counted", || {
         let path = format!("/debug/requests?seconds={seconds}");
         seconds *= 2;

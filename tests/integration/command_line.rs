@@ -1,4 +1,4 @@
-//! The programs' command lines: configuration values, versions, and output that nobody reads.
+//! Command-line behavior: configuration values, version output, and unwritable output streams.
 
 use std::fs::File;
 use std::io::PipeWriter;

@@ -1,4 +1,4 @@
-//! The server's side of the console: its files, who may ask what, and what pages of other websites may not.
+//! The console's server side: static files, API authorization and cross-site protection.
 
 use crate::support::{Client, Node, Reply, encode, wait_until};
 
@@ -69,7 +69,7 @@ fn what_the_server_does_is_remembered_and_told() {
     let statements = told(&client, &[], "/ui/api/statements");
     let statements = statements[0]["told"].as_array().expect("a list");
     let found =
-        statements.iter().find(|one| one["text"] == "SELECT v FROM m WHERE host = ?").expect("counted");
+        statements.iter().find(|one| one["text"] == "SELECT v FROM m WHERE host = ?").expect("the statement is listed");
     assert_eq!((&found["calls"], &found["errors"], &found["database"]), (&3.into(), &0.into(), &"db".into()));
 
     let mut health = serde_json::Value::Null;
@@ -192,8 +192,8 @@ fn any_node_tells_of_all() {
         let nodes = nodes.as_array().expect("a list").clone();
         nodes.iter().map(|node| (node["state"].clone(), node["told"]["cores"].clone())).collect::<Vec<_>>()
     };
-    wait_until("both nodes are told of", || states() == [("up".into(), 1.into()), ("up".into(), 1.into())]);
+    wait_until("both nodes are reported as up", || states() == [("up".into(), 1.into()), ("up".into(), 1.into())]);
     drop(first);
     let silent = ("silent".into(), serde_json::Value::Null);
-    wait_until("the one that is gone is told of, too", || states().contains(&silent));
+    wait_until("the stopped node is reported as unreachable", || states().contains(&silent));
 }

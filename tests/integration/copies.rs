@@ -13,7 +13,8 @@ fn copy_of(node: &Node) -> tempfile::TempDir {
     copy
 }
 
-/// Returns the log of a server that refuses the data below `data` with the WAL below `wal`.
+/// Starts a server with the data under `data` and the WAL under `wal`, expects startup to fail, and returns
+/// the log.
 fn refusal(data: &Path, wal: &Path) -> String {
     let variables = [
         ("TIDEMARK_META_DIR", data.join("meta")),

@@ -1,4 +1,4 @@
-//! A field with two types in one shard, on its way through backups and exports.
+//! Backup, restore and export of a field that has two types in one shard.
 
 use crate::backup::{printed, tidemarkd};
 use crate::support::Node;
@@ -16,7 +16,7 @@ fn both_types_of_a_field_survive_backup_restore_and_export() {
     assert_eq!(client.write("db=old", "m v=1i 1\nm v=2i 2").status, 204);
     assert_eq!(client.write("db=d", "m v=\"two\" 2\nm v=\"three\" 3").status, 204);
 
-    // Restored values are older than those that the shard has.
+    // Restored values do not overwrite values that the shard already has.
     printed(&run("backup", &["-db", "old", &path("integers")]));
     printed(&run("restore", &["-db", "old", "-newdb", "d", &path("integers")]));
     printed(&run("backup", &["-db", "d", &path("both")]));

@@ -1,12 +1,14 @@
-//! A file system that is really full: writes get 503 and the free bytes, reads go on, and writes are taken again without
-//! a restart when there is room. Needs root for a file system of its own: `scripts/test-long full` runs it.
+//! On a full file system, writes fail with 503 and report the free bytes, while reads keep working. Writes
+//! resume without a restart once space is freed.
+//!
+//! Needs root to mount a file system. Run it with `scripts/test-long full`.
 
 use std::time::{Duration, Instant};
 
 use crate::support::volume::Loss;
 use crate::support::{Client, Node, Reply, Volume};
 
-/// Longest until a node has seen that there is room again.
+/// Maximum time for a node to notice that space was freed.
 const SEEN_MAX: Duration = Duration::from_secs(30);
 
 fn batch(number: u64) -> String {
@@ -36,7 +38,7 @@ fn a_full_disk_is_told_reads_go_on_and_writes_resume_by_themselves() {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let ballast = volume.path().join("ballast");
-    std::fs::write(&ballast, vec![1; 40 << 20]).expect("room for the ballast");
+    std::fs::write(&ballast, vec![1; 40 << 20]).expect("the ballast file fits");
 
     let mut taken = 0;
     let refused = loop {
@@ -45,7 +47,7 @@ fn a_full_disk_is_told_reads_go_on_and_writes_resume_by_themselves() {
             204 => taken += 1,
             _ => break reply,
         }
-        assert!(taken < 2_000, "the disk does not fill up");
+        assert!(taken < 2_000, "the disk never filled up");
     };
     assert_eq!(refused.status, 503, "{}", refused.body);
     assert!(refused.body.contains("disk full: ") && refused.body.contains(" bytes free"), "{}", refused.body);
@@ -53,7 +55,7 @@ fn a_full_disk_is_told_reads_go_on_and_writes_resume_by_themselves() {
     assert!(taken > 0);
     let health = client.request("GET", "/health", &[], b"");
     assert_eq!(health.status, 503, "{}", health.body);
-    // Of the refused write a part may be there.
+    // The rejected write may be partially stored, so the exact count is unknown.
     let count = |client: &Client| client.query("db", "SELECT count(v) FROM m");
     assert!(count(&client).contains("[[0,"), "{}", count(&client));
 
@@ -62,7 +64,7 @@ fn a_full_disk_is_told_reads_go_on_and_writes_resume_by_themselves() {
     while write(&client, taken).status != 204 {
         assert!(
             waiting.elapsed() < SEEN_MAX,
-            "there is room again, and writes are still refused:\n{}",
+            "writes are still rejected after space was freed:\n{}",
             node.log()
         );
         std::thread::sleep(Duration::from_millis(100));

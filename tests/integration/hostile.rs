@@ -1,5 +1,5 @@
-//! Queries that would hurt: each is refused, or ended within its limits, while points come in. What writes beside them take is
-//! measured by `tidemark-bench hostile`.
+//! Pathological queries are rejected or stopped within their limits while writes continue. `tidemark-bench
+//! hostile` measures their effect on write latency.
 
 #[path = "../../bench/src/hostile/statements.rs"]
 mod statements;
@@ -11,13 +11,13 @@ use statements::{ENDLESS, data, hostile};
 
 use crate::support::{Client, Node, wait_until};
 
-/// What the node may take, and how long a query.
+/// The node's memory limit and query timeout.
 const LIMITS: &str = "[engine]\nmemory = \"512m\"\n[coordinator]\nquery-timeout = \"3s\"\n";
 
-/// Resident memory the node stays below: its limit, and as much again for code, stacks and what is being sent.
+/// Twice the memory limit, to allow for code, stacks and send buffers.
 const RESIDENT_BYTES_MAX: u64 = 1 << 30;
 
-/// An answer comes within this: `query-timeout`, and as much as a machine busy with other tests may add.
+/// `query-timeout` plus a margin for a machine that is busy with other tests.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 fn prepared(limits: &str) -> Node {
@@ -32,7 +32,7 @@ fn prepared(limits: &str) -> Node {
 
 const BATCH_LINES: u64 = 1_000;
 
-/// Writes batches until told to stop; how many.
+/// Writes batches until `stop` is set, and returns their number.
 fn ingest(client: &Client, ended: &AtomicBool) -> u64 {
     let mut batches = 0;
     while !ended.load(Ordering::Relaxed) {
@@ -61,7 +61,7 @@ fn hostile_queries_end_within_their_limits_while_points_come_in() {
     let ended = AtomicBool::new(false);
     let batches = std::thread::scope(|scope| {
         let writing = scope.spawn(|| ingest(&client, &ended));
-        // The writer ends with the test, also with one that fails.
+        // Stops the writer even if an assertion fails.
         let stop = Stop(&ended);
         for (statement, texts) in hostile() {
             let shown: String = statement.chars().take(100).collect();
@@ -79,7 +79,7 @@ fn hostile_queries_end_within_their_limits_while_points_come_in() {
             assert!(node.resident_bytes() < RESIDENT_BYTES_MAX, "{shown}: {}", node.resident_bytes());
         }
         drop(stop);
-        writing.join().expect("every batch was taken")
+        writing.join().expect("every batch was accepted")
     });
     let count = client.query("db", "SELECT count(v) FROM flow");
     assert!(count.contains(&format!("[0,{}]", batches * BATCH_LINES)), "{count}, {batches} batches");
@@ -103,9 +103,9 @@ fn a_killed_query_ends_in_the_midst_of_its_work() {
             id = running(&client, "holt_winters");
             id.is_some()
         });
-        let id = id.expect("waited for");
+        let id = id.expect("the query was listed");
         assert_eq!(client.query("db", &format!("KILL QUERY {id}")), r#"{"results":[{"statement_id":0}]}"#);
-        let answer = asking.join().expect("an answer");
+        let answer = asking.join().expect("a response");
         assert_eq!(answer, r#"{"results":[{"statement_id":0,"error":"query interrupted"}]}"#);
     });
     assert_eq!(running(&client, "holt_winters"), None);

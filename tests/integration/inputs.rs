@@ -1,4 +1,4 @@
-//! Listeners of other protocols: what is sent to them can be asked for.
+//! Points sent to the Graphite, OpenTSDB, collectd and TCP listeners can be queried.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -72,7 +72,7 @@ fn opentsdb_puts_come_as_lines_and_as_json_on_one_port() {
 #[test]
 fn a_put_over_http_is_answered_when_it_is_durable() {
     let port = free_port();
-    // Were its points gathered as those of lines are, they would be lost.
+    // With this batch timeout, the kill would lose the points if HTTP puts were batched like telnet lines.
     let mut node = Node::start(&format!(
         "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"o\"\nbatch-timeout = \"1h\"\n"
     ));
@@ -111,7 +111,7 @@ fn a_put_over_http_is_answered_when_it_is_durable() {
 
 #[test]
 fn collectd_datagrams_come_as_the_listener_asks_for_them() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
         let path = folder.path().join(name);
         std::fs::write(&path, text).expect("written");
@@ -124,18 +124,19 @@ fn collectd_datagrams_come_as_the_listener_asks_for_them() {
          security-level = \"sign\"\nauth-file = \"{users}\"\nbatch-timeout = \"50ms\"\n"
     ));
     let client = node.client();
-    // The host h, one load of 1.5; by itself, and after a signature that Python has made, good and with a bit changed.
+    // `unsigned` holds a load of 1.5 for host h. The signature was generated with Python. The packet is sent
+    // unsigned, then with one signature bit flipped, then with the valid signature.
     let plain = "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f000101000000000000f83f";
     let rest = "ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c696365";
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bound");
     for datagram in [plain.to_owned(), format!("02000029{}{plain}", rest.replacen("ea", "eb", 1))] {
         socket.send_to(&bytes(&datagram), ("127.0.0.1", port)).expect("sent");
     }
-    // Of 143 bytes one value is dropped and one datagram is bad; there are no points.
+    // 143 bytes received, one value dropped, one invalid packet, and no points written.
     client.query_until("", "SHOW STATS FOR 'collectd'", r#""values":[[0,0,143,1,1,0,0,0]]"#);
     socket.send_to(&bytes(&format!("02000029{rest}{plain}")), ("127.0.0.1", port)).expect("sent");
     client.query_until("collectd", "SELECT * FROM load_v", r#"[[1500000000000000000,"h","load",1.5]]"#);
-    // Who may send is asked again, once a second at most, when the file has changed.
+    // The auth file is reloaded when it changes, at most once per second.
     let (refused, points) = (4, 5);
     let count = |at: usize| -> u64 {
         let stats = client.query("", "SHOW STATS FOR 'collectd'");
@@ -144,10 +145,10 @@ fn collectd_datagrams_come_as_the_listener_asks_for_them() {
     };
     for (users, is_known) in [("bob: bu1lder\n", false), ("alice: w0nderl4nd\n", true)] {
         file("users", users);
-        wait_until("the users are those of the file", || {
+        wait_until("the auth file is reloaded", || {
             let before = [refused, points].map(count);
             socket.send_to(&bytes(&format!("02000029{rest}{plain}")), ("127.0.0.1", port)).expect("sent");
-            wait_until("the datagram has come", || [refused, points].map(count) != before);
+            wait_until("the packet is received", || [refused, points].map(count) != before);
             (count(refused) == before[0]) == is_known
         });
     }
@@ -177,9 +178,9 @@ fn collectd_protection_without_its_users_is_refused_at_start() {
     refused(&asking("encrypt", "/dev/null"), "collectd.auth-file /dev/null: it names no users");
 }
 
-/// A node with this listener, switched on, does not start and says why.
+/// Asserts that a node with this listener enabled fails to start and prints `expected`.
 fn refused(section: &str, why: &str) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let config = folder.path().join("config");
     let text = format!(
         "bind-address = \"127.0.0.1:0\"\n[meta]\ndir = \"{0}/m\"\n[data]\ndir = \"{0}/d\"\n[http]\nbind-address = \"127.0.0.1:0\"\n\
@@ -191,7 +192,7 @@ fn refused(section: &str, why: &str) {
         .args(["run", "-config"])
         .arg(&config)
         .output()
-        .expect("it ends");
+        .expect("the server exits");
     let all = [output.stdout, output.stderr].concat();
     let all = String::from_utf8_lossy(&all);
     assert!(all.contains(why), "{all}");

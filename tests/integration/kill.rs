@@ -1,7 +1,8 @@
-//! kill -9 at random moments under load: every acknowledged write and delete is there, nothing is invented.
+//! Sends SIGKILL at random times under load. Every acknowledged write and delete must survive, and no
+//! unwritten data may appear.
 //!
-//! `TIDEMARK_KILL_CYCLES` sets how often (20 by default; the long tests ask for more), `TIDEMARK_KILL_SEED` repeats the
-//! load and the moments of a run, as far as the machine does.
+//! `TIDEMARK_KILL_CYCLES` sets the number of kills (default 20). `TIDEMARK_KILL_SEED` reproduces a run's load
+//! and kill times, as far as scheduling allows.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use crate::oracle::Random;
 use crate::oracle::random::number;
 use crate::support::{Load, Node};
 
-/// Small caches and short pauses, so that kills meet snapshots and compactions; both counts of cores in turn, so that
-/// they meet WALs of cores that are no more.
+/// Returns a configuration with a small cache and short cold durations, so that kills interrupt snapshots and
+/// compactions. Callers vary `cores` so that recovery finds WALs of cores that no longer exist.
 pub fn configuration(cores: u64) -> String {
     format!(
         "[engine]\ncores = {cores}\n[data]\ncache-snapshot-memory-size = \"256k\"\n\
@@ -18,13 +19,13 @@ pub fn configuration(cores: u64) -> String {
     )
 }
 
-/// A seed no run had before; `name` is a variable of the environment that gives one instead.
+/// Returns the seed in the environment variable `name`, or a new one based on the current time.
 pub fn seed(name: &str) -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     number(name, since.map_or(1, |since| since.as_nanos() as u64 % 1_000_000_007))
 }
 
-/// Kills between two databases: one that lives for ever takes ever longer to compare.
+/// The database is recreated after this many kills, because verification slows down as it grows.
 const CYCLES_OF_A_DATABASE: u64 = 10;
 
 #[test]
@@ -53,5 +54,5 @@ fn nothing_acknowledged_is_lost_and_nothing_invented_by_kill_9() {
         load.check(&node.client(), &format!("kill {cycle} of the run with seed {seed}"));
     }
     acknowledged += load.acknowledged();
-    assert!(acknowledged as u64 > cycles, "{acknowledged} batches in {cycles} cycles are no load");
+    assert!(acknowledged as u64 > cycles, "too little load: {acknowledged} batches in {cycles} cycles");
 }

@@ -1,4 +1,4 @@
-//! The limits of requests and queries: each refuses or cuts in InfluxDB's words, and says so in the log where it should.
+//! Request and query limits reject or truncate with InfluxDB's messages, and are logged where required.
 
 use crate::support::{Client, Node, encode, wait_until};
 
@@ -27,7 +27,7 @@ fn rows_beyond_the_limit_are_cut_and_the_series_is_partial_unless_chunked() {
             r#"{{"results":[{{"statement_id":0,"series":[{{"name":"m","columns":["time","v"],"values":{rows},"partial":true}}]}}]}}"#
         )
     );
-    // What follows is neither answered nor done.
+    // Statements after the limit is reached are not executed.
     let more = ask(&client, "", "SELECT v FROM m WHERE t = 'a' LIMIT 3; SHOW DATABASES");
     assert_eq!(
         more,
@@ -117,7 +117,7 @@ fn browsers_of_other_origins_may_ask_and_ids_come_back() {
     assert_eq!(other.header("access-control-allow-origin"), None);
 }
 
-/// A query that runs until somebody ends it.
+/// A query that runs until it is killed.
 const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m WHERE time >= 0s AND time < 20000s \
                        GROUP BY time(100ms) FILL(previous)";
 
@@ -137,7 +137,7 @@ fn an_administrator_finds_a_place_where_queries_are_too_many_and_can_end_one() {
         let endless = scope.spawn(|| ask(&node.client(), user, ENDLESS));
         let mut id = None;
         wait_until("the query is listed", || {
-            // Looking is never refused, nor does it take the place.
+            // SHOW QUERIES is never rejected and does not use a query slot.
             let listed = ask(&client, user, "SHOW QUERIES");
             let json: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
             let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
@@ -151,7 +151,7 @@ fn an_administrator_finds_a_place_where_queries_are_too_many_and_can_end_one() {
         assert_eq!(ask(&client, user, "SELECT v FROM m"), refused);
         assert!(ask(&client, root, "SELECT v FROM m").contains("[1,1]"));
         assert!(!ask(&client, root, &format!("KILL QUERY {}", id.unwrap_or(0))).contains("error"));
-        assert!(endless.join().expect("an answer").contains("query interrupted"));
+        assert!(endless.join().expect("a response").contains("query interrupted"));
     });
     assert!(ask(&client, user, "SELECT v FROM m").contains("[1,1]"));
 }

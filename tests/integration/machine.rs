@@ -1,4 +1,4 @@
-//! A machine that gives little, or the wrong time.
+//! Behavior with few file descriptors or a wrong system clock.
 
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use crate::support::{Node, wait_until};
 
 const DAY_NS: i64 = 86_400 * 1_000_000_000;
-/// Fewer than any system gives a service.
+/// Lower than any system's default limit for a service.
 const DESCRIPTORS: usize = 96;
 
 /// Each core has more files than the process has descriptors.
@@ -15,7 +15,7 @@ const DESCRIPTORS: usize = 96;
 fn few_descriptors_are_enough_for_many_files_and_health_tells_when_they_run_out() {
     let mut node = Node::start_prepared("[engine]\ncores = 2\n", |command| {
         let limit = libc::rlimit { rlim_cur: DESCRIPTORS as u64, rlim_max: DESCRIPTORS as u64 };
-        // SAFETY: a plain system call between fork and exec.
+        // SAFETY: `setrlimit` is safe to call between fork and exec.
         unsafe {
             command.pre_exec(move || match libc::setrlimit(libc::RLIMIT_NOFILE, &limit) {
                 0 => Ok(()),
@@ -31,7 +31,7 @@ fn few_descriptors_are_enough_for_many_files_and_health_tells_when_they_run_out(
     };
     for value in 1..=2 {
         assert_eq!(client.write("db=db", &lines(value)).body, "");
-        // The end writes all to files.
+        // A clean shutdown flushes the cache to files.
         node.stop();
         node.start_again();
         let answer = client.query("db", "SELECT count(v), sum(v) FROM m");
@@ -43,12 +43,12 @@ fn few_descriptors_are_enough_for_many_files_and_health_tells_when_they_run_out(
     let health = || client.request("GET", "/health", &[], b"");
     assert_eq!(health().status, 200, "{}", health().body);
     let mut held = Vec::new();
-    // Files are closed meanwhile: then there is room for more.
-    wait_until("health tells that they run out", || {
+    // The server may close files in the meantime, so keep opening connections.
+    wait_until("/health reports descriptor exhaustion", || {
         while node.descriptors() < DESCRIPTORS - 4 {
             let open = node.descriptors();
             held.push(TcpStream::connect(&client.address).expect("a connection"));
-            // A file may be closed when the connection is taken: then there are as many as before.
+            // The count may not rise, because the server may close a file as it accepts the connection.
             let begun = Instant::now();
             while node.descriptors() <= open && begun.elapsed() < Duration::from_secs(1) {
                 std::thread::sleep(Duration::from_millis(5));
@@ -57,32 +57,32 @@ fn few_descriptors_are_enough_for_many_files_and_health_tells_when_they_run_out(
         let short = health();
         short.status == 503 && short.body.contains("ulimit -n")
     });
-    // A group of its own takes some files. Whether there are enough or not, it is no reason to stop writing for good.
+    // A new shard group needs more files. This write may fail, but it must not disable writes permanently.
     let late = format!("m,host=late v=1i {}", 1_000 * DAY_NS);
     client.write("db=db", &late);
     drop(held);
-    wait_until("there are descriptors again", || health().status == 200);
+    wait_until("descriptors are available again", || health().status == 200);
     assert_eq!(client.write("db=db", &late).body, "");
 }
 
-/// A clock that is set ten years ahead makes all data too old for its policy.
+/// If the clock jumps ten years ahead, all data appears to have expired.
 #[test]
 fn a_clock_far_ahead_of_the_time_that_was_saved_costs_no_data() {
     let mut node = Node::start("[retention]\ncheck-interval = \"1s\"\n");
     let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as i64;
     node.stop();
-    // To the server this is the same: the time it saved last is ten years behind the clock.
+    // Simulate the jump by setting the persisted time ten years back.
     let saved_ns = now_ns - 3_650 * DAY_NS;
-    std::fs::write(node.data().join("data/clock"), format!("{saved_ns} 0\n")).expect("a file of the node");
+    std::fs::write(node.data().join("data/clock"), format!("{saved_ns} 0\n")).expect("the clock file is writable");
     node.start_again();
-    wait_until("it is told", || node.log().contains("the clock is ahead"));
+    wait_until("the clock jump is logged", || node.log().contains("the clock is ahead"));
     let client = node.client();
     client.query("", "CREATE DATABASE kept WITH DURATION 7d");
     client.query("", "CREATE DATABASE old");
     assert_eq!(client.write("db=kept", &format!("m v=1 {}", saved_ns - DAY_NS)).status, 204);
     assert_eq!(client.write("db=old", &format!("m v=1 {}", saved_ns - 30 * DAY_NS)).status, 204);
     client.query("", "ALTER RETENTION POLICY autogen ON old DURATION 7d");
-    // A round of retention takes what is old by the time that is known, and nothing else.
-    wait_until("retention has done its round", || !client.query("old", "SELECT v FROM m").contains("values"));
+    // Retention drops only data that has expired according to the retention clock.
+    wait_until("retention drops the expired data", || !client.query("old", "SELECT v FROM m").contains("values"));
     assert!(client.query("kept", "SELECT v FROM m").contains("values"));
 }

@@ -1,4 +1,4 @@
-//! Starts real nodes and speaks to them as clients do.
+//! Integration tests that start real server processes and use them as clients do.
 
 mod authentication;
 mod backup;

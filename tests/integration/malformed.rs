@@ -1,4 +1,4 @@
-//! Malformed requests of every kind get the status and text InfluxDB 1.x gives (taken from 1.6.7), and change nothing.
+//! Malformed requests return the same status and message as InfluxDB 1.6.7, and change no data.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ use crate::support::{Client, Node};
 const WRITE: &str = "/write?db=db";
 const JSON_NO_MAP: &str = "json: cannot unmarshal array into Go value of type map[string]interface {}";
 
-/// A gzip stream without its end.
+/// A truncated gzip stream.
 const CUT_GZIP: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xcbU(S0";
 
 struct Case {
@@ -18,7 +18,7 @@ struct Case {
     headers: &'static [(&'static str, &'static str)],
     body: &'static [u8],
     status: u16,
-    /// The whole body, or with `…` at its end the beginning of it.
+    /// The expected response body.
     text: String,
 }
 
@@ -26,20 +26,20 @@ fn case(method: &'static str, path: &'static str, body: &'static [u8], status: u
     Case { method, path, headers: &[], body, status, text: text.to_owned() }
 }
 
-/// A body with this error.
+/// Builds a case that expects this JSON error response.
 fn error(path: &'static str, body: &'static [u8], status: u16, error: &str) -> Case {
     let text = serde_json::json!({ "error": error }).to_string();
-    // Go escapes what HTML gives a meaning.
+    // Go's JSON encoder escapes HTML special characters.
     let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
     case("POST", path, body, status, &text)
 }
 
-/// A line that cannot be parsed.
+/// Builds a case for a line that fails to parse.
 fn line(body: &'static str, reason: &str) -> Case {
     error(WRITE, body.as_bytes(), 400, &format!("unable to parse '{body}': {reason}"))
 }
 
-/// A statement's own error.
+/// Builds a case that expects a statement-level error with status 200.
 fn statement(path: &'static str, error: &str) -> Case {
     let text = serde_json::json!({ "results": [{ "statement_id": 0, "error": error }] });
     // Keys in InfluxDB's order.
@@ -171,7 +171,7 @@ fn queries() -> Vec<Case> {
     ]
 }
 
-/// Sends bytes as they are; the first line of what comes back.
+/// Sends raw bytes and returns the status line of the response.
 fn status_line(client: &Client, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(&client.address).expect("the server accepts");
     stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout can be set");
@@ -218,7 +218,7 @@ fn malformed_requests_get_the_known_status_and_text_and_change_nothing() {
         ("no host", b"GET /ping HTTP/1.1\r\n\r\n", bad_request),
         ("a header without colon", b"GET /ping HTTP/1.1\r\nHost: x\r\nno colon\r\n\r\n", bad_request),
         (
-            "a length that is no number",
+            "non-numeric Content-Length",
             b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nContent-Length: abc\r\n\r\nm v=3 1",
             bad_request,
         ),
@@ -236,7 +236,7 @@ fn malformed_requests_get_the_known_status_and_text_and_change_nothing() {
     ] {
         assert_eq!(status_line(&client, bytes), status, "{what}");
     }
-    // Bodies whose lines are read while they come in: one that ends early, one that becomes too long.
+    // Streamed bodies: one is truncated, and one exceeds the size limit.
     let lines = "m v=4 1\n".repeat(10_000);
     let mut cut = b"POST /write?db=db HTTP/1.1\r\nHost: x\r\nContent-Length: 90000\r\n\r\n".to_vec();
     cut.extend_from_slice(lines.as_bytes());

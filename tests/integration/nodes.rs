@@ -1,4 +1,4 @@
-//! The port between nodes of a real server: who is heard there, and a server that cannot have it.
+//! The RPC port of a real server: peer authentication, and failure to bind the port.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -17,13 +17,13 @@ use super::support::{Node, wait_until};
 
 const SECRET: &str = "known to every node of the cluster";
 
-/// A number no call will ever have.
+/// An RPC method number that will never be assigned.
 const UNKNOWN_CALL: u16 = 0xffff;
 
-/// The body of a `Call::Core` that asks which queries run.
+/// The body of a core RPC that lists running queries.
 const LIST_QUERIES: [u8; 1] = [1];
 
-/// The first that is heard of the answer to a call.
+/// Sends an RPC and returns the first event of its response.
 fn ask(stream: &mut TcpStream, asking: &mut Asking, call: u16, body: Vec<u8>) -> Heard {
     let question = Question { call, is_urgent: false, body, ends_ms: None, room: 1_000 };
     let number = asking.ask(question).expect("a free number");
@@ -35,10 +35,10 @@ fn ask(stream: &mut TcpStream, asking: &mut Asking, call: u16, body: Vec<u8>) ->
         if !asking.is_sent(number) {
             continue;
         }
-        let count = stream.read(asking.wire.space()).expect("the node answers");
+        let count = stream.read(asking.wire.space()).expect("the node responds");
         assert!(count > 0, "the node has closed the connection");
         asking.wire.filled(count, 0);
-        if let Some(heard) = asking.hear().expect("good frames") {
+        if let Some(heard) = asking.hear().expect("valid frames") {
             return heard;
         }
     }
@@ -48,7 +48,7 @@ fn connect(port: u16) -> TcpStream {
     TcpStream::connect(("127.0.0.1", port)).expect("the node listens")
 }
 
-/// Greets a node as another one does.
+/// Performs the client side of the RPC handshake.
 fn greet<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S, Room), String> {
     let wall_ns = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as i64;
     let room = Room { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
@@ -59,7 +59,7 @@ fn greet<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S, Room), Stri
         let needs = handshake.needs();
         stream.write_all(&handshake.output()).map_err(|error| error.to_string())?;
         if needs == 0 {
-            return Ok((stream, handshake.agreed().expect("nothing more is needed").peer.room));
+            return Ok((stream, handshake.agreed().expect("the handshake is complete").peer.room));
         }
         let mut bytes = vec![0; needs];
         stream.read_exact(&mut bytes).map_err(|error| error.to_string())?;
@@ -67,10 +67,10 @@ fn greet<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S, Room), Stri
     }
 }
 
-/// The port is told by the log.
+/// Reads the RPC port from the node's log.
 fn node_port(node: &Node) -> u16 {
     let mut port = None;
-    wait_until("the port between nodes", || {
+    wait_until("the RPC port is logged", || {
         let log = node.log();
         let line = log.lines().rfind(|line| line.contains("listening for other nodes"));
         let told = line.and_then(|line| line.split("127.0.0.1:").nth(1));
@@ -78,14 +78,14 @@ fn node_port(node: &Node) -> u16 {
         port = digits.and_then(|digits| digits.parse().ok());
         port.is_some()
     });
-    port.expect("just seen")
+    port.expect("the port was logged")
 }
 
 #[test]
 fn who_knows_the_secret_is_heard_and_the_log_tells_once_why_others_are_not() {
     let node = Node::start(&format!("[nodes]\nshared-secret = \"{SECRET}\"\n"));
     let port = node_port(&node);
-    let (mut stream, room) = greet(connect(port), SECRET).expect("it knows the secret");
+    let (mut stream, room) = greet(connect(port), SECRET).expect("the secret is accepted");
     let mut asking = Asking::new(room, 0);
     let unknown = ask(&mut stream, &mut asking, UNKNOWN_CALL, vec![1; 100_000]);
     assert!(matches!(unknown, Heard::Refused { refusal: Refusal::Unsupported, .. }), "{unknown:?}");
@@ -105,7 +105,7 @@ fn who_knows_the_secret_is_heard_and_the_log_tells_once_why_others_are_not() {
 
 #[test]
 fn with_certificates_only_who_shows_one_is_heard() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let file = folder.path().join("pem");
     std::fs::write(&file, LOCALHOST).expect("a file");
     let file = file.display();
@@ -136,14 +136,14 @@ fn a_server_without_a_port_for_other_nodes_serves_clients() {
     let mut node = Node::start("");
     let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let taken = taken.local_addr().map(|address| (taken, address.to_string())).expect("an address");
-    // One that somebody has, and one that other machines reach although nothing keeps them out.
+    // One address is in use. The other is reachable from other hosts but has no authentication configured.
     for address in [taken.1.as_str(), "0.0.0.0:0"] {
         node.stop();
         node.bind_address = address.to_owned();
         let told = |node: &Node| node.log().matches("other nodes cannot reach this one").count();
         let before = told(&node);
         node.start_again();
-        wait_until("it is told", || told(&node) > before);
+        wait_until("the warning is logged", || told(&node) > before);
         assert_eq!(told(&node), before + 1, "{}", node.log());
         assert_eq!(node.client().request("GET", "/ping", &[], b"").status, 204);
     }

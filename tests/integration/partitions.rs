@@ -1,7 +1,8 @@
-//! Three nodes whose network parts, loses packets and lets them through in one direction only, under load at quorum: what was
-//! acknowledged is there, nothing is invented, and soon afterwards all copies are equal.
+//! Runs a quorum write load on three nodes under partitions, packet loss and one-way links. Acknowledged
+//! writes must survive, no unwritten data may appear, and the replicas must converge.
 //!
-//! Needs root. `TIDEMARK_PARTITIONS` sets how often, `TIDEMARK_PARTITIONS_SEED` repeats the load and the faults of a run.
+//! Needs root. `TIDEMARK_PARTITIONS` sets the number of runs. `TIDEMARK_PARTITIONS_SEED` reproduces the load
+//! and the faults.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +13,15 @@ use crate::oracle::random::number;
 use crate::support::network::Network;
 use crate::support::{Load, Node, load};
 
-/// Copies are equal within this after the last fault.
+/// Maximum time for the replicas to converge after the last fault.
 const EQUAL_WITHIN: Duration = Duration::from_secs(60);
 
-/// Faults of a run, one after the other.
+/// Number of consecutive faults in each run.
 const FAULTS: u64 = 3;
 
 const SECRET: &str = "[nodes]\nshared-secret = \"of three nodes in networks of their own\"\n";
 
-/// Begins a fault and says what it is.
+/// Injects a random fault and returns its description.
 fn disturb(network: &Network, random: &mut Random) -> String {
     let one = 1 + random.below(3) as usize;
     let others: Vec<usize> = (1..=3).filter(|node| *node != one).collect();
@@ -29,21 +30,21 @@ fn disturb(network: &Network, random: &mut Random) -> String {
         0 => {
             network.lose(one, &others, 100);
             others.iter().for_each(|other| network.lose(*other, &[one], 100));
-            format!("node {one} is alone")
+            format!("node {one} is isolated")
         }
         1 => {
             network.lose(one, &[another], 100);
-            format!("node {one} does not hear node {another}")
+            format!("node {one} drops packets from node {another}")
         }
         2 => {
             network.lose(one, &others, 100);
-            format!("node {one} hears nobody")
+            format!("node {one} drops packets from all peers")
         }
         _ => {
             let percent = 5 + random.below(30);
             network.lose(one, &others, percent);
             others.iter().for_each(|other| network.lose(*other, &[one], percent));
-            format!("{percent} % of what node {one} says and hears are lost")
+            format!("{percent}% packet loss to and from node {one}")
         }
     }
 }
@@ -88,7 +89,7 @@ fn nothing_acknowledged_at_quorum_is_lost_when_the_network_parts() {
             let counts: Vec<_> = stored.iter().map(|one| one.len()).collect();
             assert!(
                 healed.elapsed() < EQUAL_WITHIN,
-                "{when}: copies differ or are behind, points: {counts:?}"
+                "{when}: replicas differ or lag; point counts: {counts:?}"
             );
             std::thread::sleep(Duration::from_millis(200));
         }
@@ -96,5 +97,5 @@ fn nothing_acknowledged_at_quorum_is_lost_when_the_network_parts() {
         load.check(&clients[0], &when);
         acknowledged += load.acknowledged() as u64;
     }
-    assert!(acknowledged > 10 * runs, "{acknowledged} batches in {runs} runs are no load");
+    assert!(acknowledged > 10 * runs, "too little load: {acknowledged} batches in {runs} runs");
 }

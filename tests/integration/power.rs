@@ -1,7 +1,8 @@
-//! The power is cut under load, and within the first second of a new database: nothing acknowledged is lost, and the
-//! server comes up. Needs root: `scripts/test-long power` runs it.
+//! Simulates power loss under load, including during a new database's first second. The server must restart
+//! with every acknowledged write. Needs root; run it with `scripts/test-long power`.
 //!
-//! `TIDEMARK_POWER_CYCLES` sets how often each kind (10 by default), `TIDEMARK_POWER_SEED` repeats the moments of a run.
+//! `TIDEMARK_POWER_CYCLES` sets the number of cuts per test (default 10). `TIDEMARK_POWER_SEED` reproduces
+//! their timing.
 
 use std::time::Duration;
 
@@ -11,10 +12,10 @@ use crate::oracle::random::number;
 use crate::support::volume::Loss;
 use crate::support::{Load, Node, Volume};
 
-/// Between the cut and the end of the process: it must not acknowledge anything in the dark.
+/// Time between the power cut and the kill. The server must not acknowledge writes during it.
 const DARK: Duration = Duration::from_millis(100);
 
-/// Cuts, restores and compares.
+/// Cuts the power after `delay`, restarts the node and verifies its data.
 fn cut(node: &mut Node, volume: &mut Volume, load: &mut Load, moment: Duration, when: &str) {
     let client = node.client();
     load.run(&client, || {
@@ -39,7 +40,7 @@ fn cut_in_the_first_second(loss: Loss) {
         assert!(!answer.contains("error"), "{answer}");
         let moment = Duration::from_millis(random.below(1000));
         cut(&mut node, &mut volume, &mut load, moment, &format!("cut {cycle} of the run with seed {seed}"));
-        // The database is known whether or not a point was written.
+        // The database must exist even if no point was written.
         assert!(node.client().query("", "SHOW DATABASES").contains("\"db\""));
         node.kill();
     }
@@ -58,7 +59,7 @@ fn cut_again_and_again(loss: Loss) {
         cut(&mut node, &mut volume, &mut load, moment, &format!("cut {cycle} of the run with seed {seed}"));
     }
     node.kill();
-    assert!(load.acknowledged() as u64 > cycles, "the load was no load");
+    assert!(load.acknowledged() as u64 > cycles, "too few batches were acknowledged");
 }
 
 #[test]

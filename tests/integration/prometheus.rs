@@ -1,4 +1,4 @@
-//! Prometheus remote write and read, as Prometheus sends them.
+//! Prometheus remote write and remote read.
 
 use prost::Message;
 
@@ -28,7 +28,7 @@ struct Series {
     samples: Vec<Sample>,
 }
 
-/// A write request, and a result of an answer: the same bytes.
+/// Serves as both a write request and a query result, which have the same encoding.
 #[derive(Clone, PartialEq, Message)]
 struct AllSeries {
     #[prost(message, repeated, tag = "1")]
@@ -93,7 +93,7 @@ fn read(client: &Client, start_ms: i64, end_ms: i64, matchers: &[(i32, &str, &st
     assert_eq!(reply.0.header("content-type"), Some("application/x-protobuf"));
     assert_eq!(reply.0.header("content-encoding"), Some("snappy"));
     let bytes = snap::raw::Decoder::new().decompress_vec(&reply.1).expect("decompresses");
-    ReadAnswer::decode(bytes.as_slice()).expect("an answer").results.remove(0).series
+    ReadAnswer::decode(bytes.as_slice()).expect("a valid response").results.remove(0).series
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn what_is_written_is_read_back_by_matchers() {
         read(&client, 0, 9000, &[name, (NOT_EQUAL, "instance", "b:1")]),
         [up("a:1", &[(1000, 1.0), (2000, 0.0)])]
     );
-    // Patterns match whole values.
+    // Regular expressions are fully anchored.
     assert_eq!(read(&client, 0, 9000, &[name, (MATCHES, "instance", "a|b")]), []);
     assert_eq!(
         read(&client, 0, 9000, &[name, (NOT_MATCHES, "instance", "a:.*")]),
@@ -137,7 +137,7 @@ fn what_is_written_is_read_back_by_matchers() {
         read(&client, 0, 9000, &[(MATCHES, "__name__", "up|load"), (EQUAL, "instance", "a:1")]).len(),
         2
     );
-    // Every matcher counts, of the name as well.
+    // All matchers apply, including multiple matchers on the metric name.
     let all_but_up = [(MATCHES, "__name__", ".+"), (NOT_EQUAL, "__name__", "up")];
     assert_eq!(
         read(&client, 0, 9000, &all_but_up),
@@ -149,7 +149,7 @@ fn what_is_written_is_read_back_by_matchers() {
             .len(),
         2
     );
-    // A measurement of any writer is a metric.
+    // Measurements written as line protocol are also readable as metrics.
     client.write("db=prom", "plain,host=x value=5 1000000000\n");
     assert_eq!(
         read(&client, 0, 9000, &[(EQUAL, "__name__", "plain")]),
@@ -207,7 +207,7 @@ fn bad_requests_are_refused() {
     assert_eq!(write("/api/v1/prom/write?db=prom", b"no snappy at all").status, 400);
     let no_message = snap::raw::Encoder::new().compress_vec(b"\xff\xff\xff").expect("compresses");
     assert_eq!(write("/api/v1/prom/write?db=prom", &no_message).status, 400);
-    // A header that claims 4 GB, and a bomb of zeros.
+    // A header that claims 4 GB, then a decompression bomb.
     assert_eq!(write("/api/v1/prom/write?db=prom", b"\xff\xff\xff\xff\x0f\0").status, 413);
     let bomb = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).expect("compresses");
     assert!(bomb.len() < 100_000);

@@ -1,4 +1,4 @@
-//! Requests that are refused, and writes as people and their tools send them: the next request is met, and the cause is told.
+//! Rejected and unusual HTTP requests: the client receives the reason, and the connection stays usable.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -12,11 +12,11 @@ fn connect(node: &Node) -> TcpStream {
     stream
 }
 
-/// The head and body of one answer whose body ends with this.
+/// Reads from `stream` until the received data ends with `ending`.
 fn answer(stream: &mut TcpStream, ending: &str) -> String {
     let (mut got, mut piece) = (Vec::new(), [0; 1024]);
     while !got.ends_with(ending.as_bytes()) {
-        let count = stream.read(&mut piece).expect("an answer");
+        let count = stream.read(&mut piece).expect("a response");
         assert!(count > 0, "closed after {}", String::from_utf8_lossy(&got));
         got.extend_from_slice(&piece[..count]);
     }
@@ -36,7 +36,7 @@ fn the_request_after_a_refused_write_is_answered() {
     ] {
         let head = format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n");
         stream.write_all(head.as_bytes()).expect("sent");
-        // The body comes in a packet of its own.
+        // Send the body in a separate packet.
         std::thread::sleep(Duration::from_millis(20));
         stream.write_all(&[b'x'; 100_000]).expect("sent");
         let refused = answer(&mut stream, "\n");
@@ -58,12 +58,12 @@ fn who_sends_a_large_body_in_vain_reads_why() {
     let length = 30_000_000;
     let head = format!("POST /write?db=missing HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
     stream.write_all(head.as_bytes()).expect("sent");
-    // As a library does it: everything is sent before the answer is looked at.
-    stream.write_all(&vec![b'x'; length]).expect("all of it is taken");
+    // Like most HTTP libraries, send the whole body before reading the response.
+    stream.write_all(&vec![b'x'; length]).expect("the server reads the whole body");
     let refused = answer(&mut stream, "\n");
     assert!(refused.starts_with("HTTP/1.1 404") && refused.contains("Connection: close"), "{refused}");
     assert!(refused.contains(r#"database not found: \"missing\""#), "{refused}");
-    assert_eq!(stream.read(&mut [0; 10]).expect("the end"), 0);
+    assert_eq!(stream.read(&mut [0; 10]).expect("end of stream"), 0);
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn an_error_has_the_form_the_client_asks_for() {
     ] {
         let (reply, bytes) = client.request_bytes("POST", path, &[("Accept", accept)], b"");
         assert_eq!(reply.header("content-type"), Some(content_type), "{accept}");
-        // A byte, a character.
+        // Decode as Latin-1 so that binary bodies can be compared.
         assert_eq!(bytes.iter().map(|byte| *byte as char).collect::<String>(), body, "{accept}");
     }
 }
@@ -136,7 +136,7 @@ fn microseconds_by_a_name_influxdb_does_not_know_are_nanoseconds() {
     );
 }
 
-/// Files that Windows wrote, by every way lines come in.
+/// Covers every input that accepts line protocol.
 #[test]
 fn lines_of_windows_are_those_of_any_other_system() {
     let (udp, tcp) = (free_port(), free_port());
@@ -165,7 +165,7 @@ fn lines_of_windows_are_those_of_any_other_system() {
                 "SELECT * FROM door; SELECT * FROM power; SELECT * FROM log; SHOW MEASUREMENTS",
             )
         };
-        wait_until("all lines are there", || ask().contains("\"measurements\"") && ask().contains("\"log\""));
+        wait_until("all lines are stored", || ask().contains("\"measurements\"") && ask().contains("\"log\""));
         let got = ask();
         for wanted in
             [r#"[[1,"hall","open"]]"#, "[[1,412]]", r#"[[1,"a\r\nb"]]"#, r#"[["door"],["log"],["power"]]"#]

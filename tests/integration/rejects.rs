@@ -1,4 +1,4 @@
-//! Refused lines: SHOW REJECTS has them for a day, whichever way they came.
+//! SHOW REJECTS lists rejected lines from every input for one day.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -14,7 +14,7 @@ fn now_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs()
 }
 
-/// What SHOW REJECTS has: reason, line, precision, sender.
+/// Returns the sorted rows of SHOW REJECTS as reason, line, precision and sender.
 fn rejects(client: &Client, headers: &[(&str, &str)], database: &str) -> Vec<[String; 4]> {
     let reply = ask(client, headers, &format!("SHOW REJECTS ON {database}"));
     assert_eq!(reply.status, 200, "{}", reply.body);
@@ -46,15 +46,15 @@ fn refused_lines_are_kept_with_their_reasons_and_outlast_a_restart() {
     ];
     let wanted =
         wanted.map(|(reason, line)| [reason.to_owned(), line, "s".to_owned(), "eva@127.0.0.1".to_owned()]);
-    wait_until("the lines are kept", || rejects(&client, &[], "db") == wanted);
+    wait_until("the rejected lines are listed", || rejects(&client, &[], "db") == wanted);
     assert!(rejects(&client, &[], "other").is_empty());
     node.stop();
     node.start_again();
-    // Another core may answer a moment before they are open.
-    wait_until("the lines are there again", || rejects(&node.client(), &[], "db") == wanted);
+    // Another core may serve the query just before the rejects journal is open.
+    wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == wanted);
 }
 
-/// So long that it is read while it comes in.
+/// Returns a body that is long enough to be parsed as a stream.
 fn long_body(last: &str) -> String {
     let host = "h".repeat(200);
     (0..400).map(|at| format!("m,host={host} v={at} {at}\n")).collect::<String>() + last
@@ -65,14 +65,14 @@ fn refused_lines_of_long_bodies_are_there_from_the_second_time_on() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    // The next one may come over another core, which hears of the first a moment later.
-    wait_until("the line is kept", || {
+    // The next write may reach another core, which learns of the first rejection slightly later.
+    wait_until("the rejected line is listed", || {
         assert_eq!(client.write("db=db", &long_body("m v\n")).status, 400);
         rejects(&client, &[], "db").iter().any(|[_, line, ..]| line == "m v")
     });
 }
 
-/// A connection that stays open, and so on its core.
+/// A keep-alive connection, which stays on one core.
 struct Lasting(BufReader<TcpStream>);
 
 impl Lasting {
@@ -80,17 +80,17 @@ impl Lasting {
         Self(BufReader::new(TcpStream::connect(&client.address).expect("connected")))
     }
 
-    /// Writes lines; the first line of the answer.
+    /// Writes `lines` and returns the status line of the response.
     fn write(&mut self, database: &str, lines: &str) -> String {
         let length = lines.len();
         let head =
             format!("POST /write?db={database} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
         self.0.get_mut().write_all((head + lines).as_bytes()).expect("sent");
         let (mut first, mut line, mut length) = (String::new(), String::new(), 0);
-        self.0.read_line(&mut first).expect("an answer");
+        self.0.read_line(&mut first).expect("a response");
         while line != "\r\n" {
             line.clear();
-            assert_ne!(self.0.read_line(&mut line).expect("a header"), 0, "closed within the answer");
+            assert_ne!(self.0.read_line(&mut line).expect("a header"), 0, "connection closed mid-response");
             if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
                 length = value.trim().parse().expect("a number");
             }
@@ -106,17 +106,17 @@ fn a_refusal_on_one_core_is_heard_of_by_all() {
     let node = Node::start(&format!("[engine]\ncores = {CORES}"));
     let client = node.client();
     let mut tries = 0;
-    wait_until("each core keeps the first line it refuses after that", || {
+    wait_until("every other core records its first rejected line", || {
         tries += 1;
         let database = format!("db{tries}");
         client.query("", &format!("CREATE DATABASE {database}"));
-        // A new connection goes to the core with the fewest: each gets one.
+        // A new connection goes to the core with the fewest connections, so each core gets one.
         let mut connections = Vec::new();
         for at in 0..CORES {
             connections.push(Lasting::open(&client));
             let answer = connections[at].write(&database, &long_body(&format!("m v{at}\n")));
             assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
-            // The word takes a moment, longer on a busy machine.
+            // Allow time for the notification to reach the other cores.
             std::thread::sleep(Duration::from_millis(20 * tries));
         }
         let kept = rejects(&client, &[], &database);
@@ -168,14 +168,14 @@ fn rejected_lines_are_dropped_with_their_database_on_every_node() {
     assert_eq!(rejects(&client, &[], "other").len(), 1);
 }
 
-/// The section of a listener.
+/// Returns the configuration section for a listener.
 fn listener(kind: &str, port: u16, rest: &str) -> String {
     format!(
         "[[{kind}]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\nbatch-timeout = \"20ms\"\n{rest}\n"
     )
 }
 
-/// A line that SHOW REJECTS has to list.
+/// Builds an expected row of SHOW REJECTS.
 fn reject(reason: &str, line: &str, precision: &str, sender: &str) -> [String; 4] {
     [reason, line, precision, sender].map(str::to_owned)
 }
@@ -186,10 +186,10 @@ fn conflict(field: &str, measurement: &str, is: &str, exists: &str) -> String {
     )
 }
 
-/// Waits until a listener has made its database, and has it keep a day.
+/// Waits until the listener has created its database, then sets the retention to one day.
 fn keep_a_day(client: &Client, database: &str) {
     let alter = format!("ALTER RETENTION POLICY autogen ON {database} DURATION 1d SHARD DURATION 1h");
-    wait_until("there is a database", || !client.query("", &alter).contains("error"));
+    wait_until("the database exists", || !client.query("", &alter).contains("error"));
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn lines_refused_by_udp_and_tcp_are_listed_with_their_senders_and_outlast_a_rest
     stream.get_mut().write_all(format!("m v=4 {now}\nm v=t {now}\nn\n\n").as_bytes()).expect("sent");
     let mut answer = String::new();
     while !answer.contains("ok 3\n") {
-        assert_ne!(stream.read_line(&mut answer).expect("an answer"), 0, "{answer}");
+        assert_ne!(stream.read_line(&mut answer).expect("a response"), 0, "{answer}");
     }
 
     let mut wanted = [
@@ -227,10 +227,10 @@ fn lines_refused_by_udp_and_tcp_are_listed_with_their_senders_and_outlast_a_rest
         reject("missing fields", "n", "s", "127.0.0.1"),
     ];
     wanted.sort();
-    wait_until("the lines are kept", || rejects(&client, &[], "db") == wanted);
+    wait_until("the rejected lines are listed", || rejects(&client, &[], "db") == wanted);
     node.stop();
     node.start_again();
-    wait_until("the lines are there again", || rejects(&node.client(), &[], "db") == wanted);
+    wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == wanted);
 }
 
 #[test]
@@ -244,12 +244,12 @@ fn who_logs_in_over_tcp_is_named_with_what_he_sent() {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
     stream.write_all(b"# auth eva:y\nm v\n").expect("sent");
     let wanted = [reject("invalid field format", "m v", "ns", "eva@127.0.0.1")];
-    wait_until("the line is kept", || rejects(&client, &root, "db") == wanted);
+    wait_until("the rejected line is listed", || rejects(&client, &root, "db") == wanted);
 }
 
 #[test]
 fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let types = folder.path().join("types.db");
     std::fs::write(&types, "load v:GAUGE:0:U\n").expect("written");
     let (graphite, opentsdb, collectd) = (free_port(), free_port(), free_port());
@@ -272,7 +272,7 @@ fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
     send(graphite, &format!("good 1 {now}\nbad\nold 2 5\ntext 3 {now}\n"));
     let kept = |database, mut wanted: Vec<[String; 4]>| {
         wanted.sort();
-        let what = format!("what {database} refused is kept");
+        let what = format!("the rejected lines of {database} are listed");
         wait_until(&what, || rejects(&client, &[], database) == wanted);
     };
     let (here, beyond) = ("127.0.0.1", "points beyond retention policy");
@@ -311,7 +311,7 @@ fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
         ],
     );
 
-    // The host h, one load of 1.5, in 2017.
+    // A collectd packet with a load of 1.5 for host h, dated 2017.
     let load = b"\0\0\0\x06h\0\0\x01\0\x0c\0\0\0\0\x59\x68\x2f\0\0\x02\0\x09load\0\0\x04\0\x09load\0\0\x06\0\x0f\0\x01\x01\0\0\0\0\0\0\xf8\x3f";
     UdpSocket::bind("127.0.0.1:0").expect("a port").send_to(load, ("127.0.0.1", collectd)).expect("sent");
     kept("c", vec![reject(beyond, "load_v,host=h,type=load value=1.5 1500000000000000000", "ns", here)]);

@@ -1,4 +1,4 @@
-//! A restart, clean or not, and with another number of cores, changes nothing that can be read.
+//! Query results are unchanged by a clean or unclean restart, even with a different core count.
 
 use std::path::Path;
 
@@ -38,7 +38,7 @@ fn a_restart_with_another_number_of_cores_keeps_everything() {
         node.configuration = format!("[engine]\ncores = {cores}\n");
         node.start_again();
         let metrics = node.client().request("GET", "/metrics", &[], b"").body;
-        assert_eq!(metrics.matches("tidemark_shards{core=").count(), cores, "cores that count");
+        assert_eq!(metrics.matches("tidemark_shards{core=").count(), cores, "cores that report metrics");
         assert_eq!(node.client().query("db", QUERY), before, "{cores} cores");
         let line = format!("extra,cores={cores} v=1 {cores}");
         assert_eq!(node.client().write("db=db", &line).status, 204);
@@ -46,7 +46,7 @@ fn a_restart_with_another_number_of_cores_keeps_everything() {
     assert!(node.client().query("db", "SELECT count(v) FROM extra GROUP BY cores").contains("\"2\""));
 }
 
-/// The catalogue of a node that follows others may be older than its data.
+/// A follower's metadata may be older than its data.
 #[test]
 fn rows_of_a_group_that_the_catalogue_does_not_know_yet_are_there_when_it_does() {
     let mut node = Node::start("[engine]\ncores = 2\n");
@@ -60,13 +60,13 @@ fn rows_of_a_group_that_the_catalogue_does_not_know_yet_are_there_when_it_does()
     let late = node.client().query("db", "SELECT sum(v) FROM late");
     node.kill();
     let newer = node.data().join("newer");
-    std::fs::rename(&meta, &newer).expect("moved away");
-    std::fs::rename(&older, &meta).expect("in its place");
+    std::fs::rename(&meta, &newer).expect("the current metadata is moved aside");
+    std::fs::rename(&older, &meta).expect("the old metadata is installed");
     node.start_again();
     assert_eq!(node.client().query("db", QUERY), before);
     node.stop();
     std::fs::remove_dir_all(&meta).expect("removed");
-    std::fs::rename(&newer, &meta).expect("back again");
+    std::fs::rename(&newer, &meta).expect("the current metadata is restored");
     node.configuration = "[engine]\ncores = 3\n".to_owned();
     node.start_again();
     assert_eq!(node.client().query("db", "SELECT sum(v) FROM late"), late);
@@ -74,8 +74,8 @@ fn rows_of_a_group_that_the_catalogue_does_not_know_yet_are_there_when_it_does()
 }
 
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir(to).expect("a folder");
-    for entry in std::fs::read_dir(from).expect("a folder").flatten() {
+    std::fs::create_dir(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("a directory").flatten() {
         let target = to.join(entry.file_name());
         match entry.path().is_dir() {
             true => copy(&entry.path(), &target),

@@ -1,4 +1,4 @@
-//! Starts on machines of all kinds, and what people do to a server that starts or runs.
+//! Startup in different environments, and signal handling during and after startup.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,19 +14,19 @@ use rustls::pki_types::pem::PemObject;
 use crate::support::receiver::LOCALHOST;
 use crate::support::{Node, free_port, wait_until};
 
-/// Another certificate of 127.0.0.1.
+/// A second certificate for 127.0.0.1.
 const RENEWED: &str = include_str!("support/renewed.pem");
 
-/// The user that owns nothing.
+/// The UID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65_534;
 
-/// What most systems allow a user to lock.
+/// The default `RLIMIT_MEMLOCK` on most systems.
 const MEMLOCK_BYTES: u64 = 8 << 20;
 
-/// The kernel does not count what the administrator locks: who may do so becomes somebody else.
+/// Applies the default locked-memory limit. Root is exempt from it, so root switches to `nobody`.
 fn as_ordinary_user(command: &mut Command) {
     let limit = libc::rlimit { rlim_cur: MEMLOCK_BYTES, rlim_max: MEMLOCK_BYTES };
-    // SAFETY: plain system calls between fork and exec.
+    // SAFETY: `getuid` has no preconditions, and `setrlimit` is safe to call between fork and exec.
     unsafe {
         if libc::getuid() == 0 {
             command.uid(NOBODY).gid(NOBODY);
@@ -38,12 +38,11 @@ fn as_ordinary_user(command: &mut Command) {
     }
 }
 
-/// Sixteen cores hung for ever: the first ones had taken all memory that may be locked, and nobody heard that the last could
-/// not begin.
+/// Startup must not hang because the first cores use up the locked-memory limit.
 #[test]
 fn an_ordinary_user_may_have_sixteen_cores() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o777)).expect("its owner may");
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o777)).expect("permissions can be set");
     let configuration = "[engine]\ncores = 16\nmemory = \"1g\"\n";
     let dirs = folder.path().to_owned();
     let mut node = Node::start_copied(configuration, move |command| {
@@ -57,16 +56,16 @@ fn an_ordinary_user_may_have_sixteen_cores() {
     node.stop();
 }
 
-/// As systemd does with `Type=notify`.
+/// Uses the protocol of systemd's `Type=notify`.
 #[test]
 fn a_supervisor_is_told_that_the_server_is_ready_and_that_it_ends() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("notify");
     let supervisor = UnixDatagram::bind(&path).expect("a socket");
-    supervisor.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
+    supervisor.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout can be set");
     let heard = || {
         let mut bytes = [0; 64];
-        let length = supervisor.recv(&mut bytes).expect("a word of the server");
+        let length = supervisor.recv(&mut bytes).expect("a notification");
         String::from_utf8_lossy(&bytes[..length]).into_owned()
     };
     let mut node = Node::start_prepared("", move |command| {
@@ -77,10 +76,10 @@ fn a_supervisor_is_told_that_the_server_is_ready_and_that_it_ends() {
     assert_eq!(heard(), "STOPPING=1");
 }
 
-/// Longest a start may take to end; one that is not ended by the signal goes on for ever.
+/// Maximum time from SIGTERM to exit during startup.
 const END_MAX: Duration = Duration::from_secs(20);
 
-/// Whatever the start does at that moment; it does not come to its end before, and the data is whole afterwards.
+/// SIGTERM must abort startup at any stage and leave the data intact.
 #[test]
 fn a_signal_ends_a_start_at_every_moment() {
     let mut node = Node::start("");
@@ -90,14 +89,14 @@ fn a_signal_ends_a_start_at_every_moment() {
     let told =
         |node: &Node| ["message=starting", "tidemarkd is ready"].map(|what| node.log().matches(what).count());
     let mut is_ended_early = false;
-    // `None`: as soon as it says that it starts.
+    // `None` sends the signal as soon as the server logs that it is starting.
     for wait in [0, 3, 6, 10, 15, 20, 30, 50, 80, 120, 200, 300].map(Some).into_iter().chain([None; 5]) {
         node.kill();
         let before = told(&node);
         node.spawn();
         match wait {
             Some(wait) => std::thread::sleep(Duration::from_millis(wait)),
-            None => _ = wait_until("it starts", || told(&node)[0] > before[0]),
+            None => _ = wait_until("startup is logged", || told(&node)[0] > before[0]),
         }
         let begun = Instant::now();
         node.signal(libc::SIGTERM);
@@ -107,13 +106,13 @@ fn a_signal_ends_a_start_at_every_moment() {
         is_ended_early |= after[0] > before[0] && after[1] == before[1];
         node.start_again();
     }
-    assert!(is_ended_early, "every start went on to its end");
+    assert!(is_ended_early, "the signal never interrupted startup");
     assert!(node.client().query("db", "SELECT count(v) FROM m").contains("[0,50000]"));
 }
 
 #[test]
 fn the_log_and_the_certificate_are_opened_anew_when_asked() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let (certificate, log) = (folder.path().join("certificate.pem"), folder.path().join("access.log"));
     fs::write(&certificate, LOCALHOST).expect("a file");
     let port = free_port();
@@ -127,22 +126,22 @@ fn the_log_and_the_certificate_are_opened_anew_when_asked() {
     fs::rename(&log, &renamed).expect("a file");
     fs::write(&certificate, RENEWED).expect("a file");
     node.signal(libc::SIGHUP);
-    wait_until("the new certificate is shown", || is_shown(port, RENEWED));
+    wait_until("the new certificate is served", || is_shown(port, RENEWED));
     node.client().request("GET", "/ping?after", &[], b"");
     wait_until("requests are in the new file", || {
         fs::read_to_string(&log).is_ok_and(|text| text.contains("/ping?after"))
     });
     assert!(!fs::read_to_string(&renamed).expect("it is there").contains("/ping?after"));
 
-    // What cannot be read changes nothing.
+    // An invalid certificate file leaves the current certificate in use.
     fs::write(&certificate, "nothing").expect("a file");
     node.signal(libc::SIGHUP);
-    wait_until("it is told", || node.log().contains("the old certificates stay in use"));
+    wait_until("the failed reload is logged", || node.log().contains("the old certificates stay in use"));
     assert!(is_shown(port, RENEWED));
     node.stop();
 }
 
-/// Whether a client that trusts this certificate alone comes to an understanding with a port.
+/// Returns whether a TLS handshake succeeds for a client that trusts only `certificate`.
 fn is_shown(port: u16, certificate: &str) -> bool {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(certificate.as_bytes()).flatten());
@@ -151,7 +150,7 @@ fn is_shown(port: u16, certificate: &str) -> bool {
     let config = builder.expect("known versions").with_root_certificates(trusted).with_no_client_auth();
     let name = "127.0.0.1".try_into().expect("an address");
     let mut client = rustls::ClientConnection::new(Arc::new(config), name).expect("a client");
-    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).expect("somebody listens");
+    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
     while client.is_handshaking() {
         if client.complete_io(&mut stream).is_err() {
             return false;
@@ -162,11 +161,11 @@ fn is_shown(port: u16, certificate: &str) -> bool {
 
 #[test]
 fn an_access_log_that_cannot_be_opened_goes_to_standard_error() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let node = Node::start(&format!("log-enabled = true\naccess-log-path = {:?}\n", folder.path()));
     node.client().request("GET", "/ping?there", &[], b"");
-    wait_until("the request is told", || node.log().contains("/ping?there"));
-    wait_until("and why it is there", || node.log().contains("the access log cannot be opened"));
+    wait_until("the request is logged", || node.log().contains("/ping?there"));
+    wait_until("the fallback is logged", || node.log().contains("the access log cannot be opened"));
 }
 
 #[test]
@@ -185,13 +184,13 @@ fn a_configuration_that_cannot_be_is_refused_with_all_its_faults() {
     assert!(told.contains("unknown key subsciber, did you mean subscriber?"), "{told}");
 }
 
-/// A change of law: the system's files are of a later version than the rules that are built in.
+/// The system's time zone database is newer than the built-in one, as after a rule change.
 #[test]
 fn newer_time_zones_of_the_system_hold() {
-    let zones = tempfile::tempdir().expect("a temporary folder");
-    fs::create_dir(zones.path().join("America")).expect("a folder");
+    let zones = tempfile::tempdir().expect("a temporary directory");
+    fs::create_dir(zones.path().join("America")).expect("a directory");
     fs::write(zones.path().join("tzdata.zi"), "# version 2999a\n").expect("a file");
-    // No changes of the clock, one kind of time, and the rule for all years.
+    // A TZif file with no transitions, one local time type, and a footer rule for all years.
     let header = [b"TZif2".as_slice(), &[0; 15], &[0; 16], &[0, 0, 0, 1, 0, 0, 0, 4]].concat();
     let part = [header.as_slice(), &(-25_200i32).to_be_bytes(), &[0, 0], b"-07\0"].concat();
     let file = [part.as_slice(), &part, b"\n<-07>7\n"].concat();

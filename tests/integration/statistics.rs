@@ -1,4 +1,4 @@
-//! What the server tells about itself, under InfluxDB's names.
+//! Server statistics, which use InfluxDB's names.
 
 use crate::support::{Client, Node};
 
@@ -6,7 +6,7 @@ fn vars(client: &Client) -> serde_json::Value {
     serde_json::from_str(&client.request("GET", "/debug/vars", &[], b"").body).expect("JSON")
 }
 
-/// The sum of a value over the statistics of a name.
+/// Sums `value` over all statistics called `name`.
 fn sum(vars: &serde_json::Value, name: &str, value: &str) -> i64 {
     let members = vars.as_object().expect("an object").values();
     let named = members.filter(|member| member["name"] == name);
@@ -55,7 +55,7 @@ fn shards_tell_what_their_files_take_after_a_restart() {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     assert_eq!(client.write("db=db", "m,h=a v=1 1\nm,h=b v=1 1\nn v=1 1\n").status, 204);
-    // A clean end leaves everything in files.
+    // A clean shutdown flushes the cache to files.
     node.stop();
     node.start_again();
     let after = vars(&node.client());

@@ -1,4 +1,4 @@
-//! What is written reaches those who subscribed to it.
+//! Subscriptions forward writes to their destinations.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn subscribers_get_what_is_written_with_timestamps_in_nanoseconds() {
     );
     assert_eq!(client.query("", &create), r#"{"results":[{"statement_id":0}]}"#);
     assert_eq!(client.write("db=db&precision=s", "cpu,host=a value=1 5\ncpu,host=b value=2 6\n").status, 204);
-    // A body with bad lines: the good ones go on.
+    // The valid lines of a partial write are forwarded.
     assert_eq!(client.write("db=db&precision=s", "bad\ncpu,host=c value=3 7\n").status, 400);
     for receiver in [&first, &second] {
         let posted = receiver.wait_for_lines(3);
@@ -51,7 +51,7 @@ fn subscribers_get_what_is_written_with_timestamps_in_nanoseconds() {
 fn any_goes_to_the_next_destination_when_one_fails_and_survives_a_restart() {
     let mut node = Node::start("");
     let receiver = Receiver::start(204);
-    // Nobody listens on the first one.
+    // Nothing listens on the first destination.
     let create = format!(
         "CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ANY 'http://127.0.0.1:{}', \
          'http://127.0.0.1:{}'",
@@ -88,7 +88,7 @@ fn udp_subscribers_get_datagrams_of_whole_lines() {
 
 #[test]
 fn https_subscribers_are_those_whose_certificate_is_trusted() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let trusted = folder.path().join("trusted.pem");
     std::fs::write(&trusted, LOCALHOST).expect("a file");
     let create = |port: u16| {
@@ -103,7 +103,7 @@ fn https_subscribers_are_those_whose_certificate_is_trusted() {
         assert_eq!(node.client().write("db=db", "m,t=a v=1 1\n").status, 204);
         assert_eq!(receiver.wait_for_lines(1)[0].body, "m,t=a v=1 1\n");
     }
-    // Nobody the system trusts has signed it.
+    // By default, the self-signed certificate is not trusted.
     let node = Node::start("");
     let receiver = Receiver::start_tls(204);
     node.client().query("", &create(receiver.port));

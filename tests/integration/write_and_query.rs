@@ -1,4 +1,4 @@
-//! The first minutes of a user: create, write, ask.
+//! Basic usage: create a database, write points and query them.
 
 use crate::support::Node;
 
@@ -19,7 +19,7 @@ fn what_was_written_is_answered() {
     );
 }
 
-/// Statuses and texts that clients match on.
+/// Clients match on these statuses and messages.
 #[test]
 fn refused_writes_have_the_words_clients_know() {
     let node = Node::start("");

@@ -1,4 +1,4 @@
-//! A blocking HTTP client that shows answers as they are.
+//! A blocking HTTP client that returns responses unmodified.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ use super::TRUE_WITHIN;
 #[derive(Debug, Clone)]
 pub struct Reply {
     pub status: u16,
-    /// Names in lower case.
+    /// Header names are lowercase.
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
@@ -20,14 +20,14 @@ impl Reply {
     }
 }
 
-/// One request a connection: slow, and without surprises.
+/// Opens a new connection for each request, so that requests cannot affect each other.
 #[derive(Clone)]
 pub struct Client {
     pub address: String,
 }
 
 impl Client {
-    /// Sends a request; `None` when the server did not answer (it may be dead).
+    /// Sends a request. Returns `None` if the server does not respond.
     pub fn try_request(
         &self,
         method: &str,
@@ -57,7 +57,7 @@ impl Client {
         let mut stream = TcpStream::connect(&self.address).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(60))).ok()?;
         stream.write_all(head.as_bytes()).ok()?;
-        // A server that refuses early may close before it has read the body.
+        // A server that rejects the request early may close the connection before reading the body.
         let _ = stream.write_all(body);
         let mut bytes = Vec::new();
         let _ = stream.read_to_end(&mut bytes);
@@ -68,7 +68,7 @@ impl Client {
         self.request_bytes(method, path, headers, body).0
     }
 
-    /// The answer, and its body as it came.
+    /// Sends a request and returns the response with its raw body. Panics if there is no response.
     pub fn request_bytes(
         &self,
         method: &str,
@@ -77,27 +77,27 @@ impl Client {
         body: &[u8],
     ) -> (Reply, Vec<u8>) {
         self.try_request_bytes(method, path, headers, body)
-            .unwrap_or_else(|| panic!("no answer to {method} {path} from {}", self.address))
+            .unwrap_or_else(|| panic!("no response to {method} {path} from {}", self.address))
     }
 
     pub fn write(&self, parameters: &str, lines: &str) -> Reply {
         self.request("POST", &format!("/write?{parameters}"), &[], lines.as_bytes())
     }
 
-    /// The answer to a statement; `None` as in [`try_request`](Self::try_request).
+    /// Runs a statement. Returns `None` if the server does not respond.
     pub fn try_query(&self, database: &str, statement: &str) -> Option<Reply> {
         let path = format!("/query?db={database}&epoch=ns&q={}", encode(statement));
         self.try_request("POST", &path, &[], b"")
     }
 
-    /// The answer to a statement, as text.
+    /// Runs a statement and returns the response body.
     pub fn query(&self, database: &str, statement: &str) -> String {
         let reply = self.try_query(database, statement);
-        let reply = reply.unwrap_or_else(|| panic!("no answer to {statement} from {}", self.address));
+        let reply = reply.unwrap_or_else(|| panic!("no response to {statement} from {}", self.address));
         reply.body.trim_end().to_owned()
     }
 
-    /// Asks again until the answer has a text.
+    /// Repeats a query until the response contains `text`, and returns that response.
     pub fn query_until(&self, database: &str, statement: &str, text: &str) -> String {
         let begun = Instant::now();
         loop {
@@ -105,7 +105,7 @@ impl Client {
             if answer.contains(text) {
                 return answer;
             }
-            assert!(begun.elapsed() < TRUE_WITHIN, "{statement}: {answer}, not {text}");
+            assert!(begun.elapsed() < TRUE_WITHIN, "{statement}: expected {text} in {answer}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -140,7 +140,7 @@ fn parse(bytes: &[u8]) -> Option<(Reply, Vec<u8>)> {
         _ => {
             let length: usize =
                 reply.header("content-length").and_then(|text| text.parse().ok()).unwrap_or(body.len());
-            // The answer to HEAD has a length and no body.
+            // A response to HEAD has a Content-Length but no body.
             body.get(..length).unwrap_or(body).to_vec()
         }
     };

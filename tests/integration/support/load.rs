@@ -1,4 +1,4 @@
-//! Writes, overwrites, deletes and queries over HTTP, until the server is interrupted, judged by the oracle.
+//! An HTTP workload of writes, overwrites, deletes and queries, verified against the oracle.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,16 +9,16 @@ use crate::oracle::{Book, Change, Content, Random, Shape, Stored};
 
 const WRITERS: u64 = 3;
 
-/// A hundred batches are some weeks, that is several shard groups.
+/// A hundred batches span a few weeks, and therefore several shard groups.
 const SHAPE: Shape = Shape { series: 40, lines: 200, line_ns: 120_000_000_000, start_ns: 0 };
 
-/// A load and all it knows. Lives as long as the database `db`.
+/// A workload and its record of expected data. Valid until the database `db` is dropped.
 pub struct Load {
     seed: u64,
     rounds: u64,
     book: Mutex<Book>,
     acknowledgments: AtomicU64,
-    /// Further parameters of writes.
+    /// Extra URL parameters for writes.
     parameters: &'static str,
     with_deletes: bool,
 }
@@ -29,17 +29,17 @@ impl Load {
         Self { seed, rounds: 0, book, acknowledgments: AtomicU64::new(0), parameters: "", with_deletes: true }
     }
 
-    /// The same for nodes that may not reach each other: a delete is refused while one is away.
+    /// Writes at quorum and disables deletes, which are rejected while a node is unreachable.
     pub fn of_a_cluster(self) -> Self {
         Self { parameters: "&consistency=quorum", with_deletes: false, ..self }
     }
 
-    /// Writes, overwrites, deletes and asks until `interrupt` has returned; it may kill the server.
+    /// Runs the workload until `interrupt` returns. `interrupt` may kill the server.
     pub fn run(&mut self, client: &Client, interrupt: impl FnOnce()) {
         self.run_on(std::slice::from_ref(client), |_| interrupt());
     }
 
-    /// As [`run`](Self::run), each change through any of the nodes.
+    /// Like [`run`](Self::run), but sends each change to a random node.
     pub fn run_on(&mut self, nodes: &[Client], interrupt: impl FnOnce(&Self)) {
         self.rounds += 1;
         let stop = AtomicBool::new(false);
@@ -51,7 +51,7 @@ impl Load {
             }
             let stopped = &stop;
             scope.spawn(move || ask_until(nodes, stopped));
-            // Also when it panics: the scope waits for all of them.
+            // Stops the threads even if `interrupt` panics, because the scope waits for them.
             let _end = End(&stop);
             interrupt(self);
         });
@@ -75,14 +75,14 @@ impl Load {
                     self.acknowledgments.fetch_add(1, Ordering::Relaxed);
                 }
                 Some(false) => {}
-                // The next one may be there.
+                // Another node may still be up.
                 None if nodes.len() > 1 => std::thread::sleep(Duration::from_millis(10)),
                 None => return,
             }
         }
     }
 
-    /// Sends one change; whether it was acknowledged, `None` when the server is gone.
+    /// Sends one change and returns whether it was acknowledged, or `None` if the server is unreachable.
     fn send(&self, client: &Client, change: Change) -> Option<bool> {
         let Change { writer, number, content } = change;
         let reply = match content {
@@ -99,36 +99,36 @@ impl Load {
         };
         match (reply.status, reply.body.contains("\"error\"")) {
             (204, _) | (200, false) => Some(true),
-            // A disk that goes away refuses; whatever it says, it does not acknowledge.
+            // A failing disk causes errors, which count as unacknowledged regardless of the message.
             (500.., _) | (200, true) => Some(false),
             (status, _) => panic!("{status}: {}", reply.body),
         }
     }
 
-    /// Reads everything and compares it with what may be; `when` stands in the message of a failure.
+    /// Reads all points and verifies them against the oracle. `context` prefixes the failure message.
     pub fn check(&self, client: &Client, when: &str) {
         let judged = self.book.lock().expect("no writer panics").judge(read_all(client));
         judged.unwrap_or_else(|wrong| panic!("{when}: {wrong}"));
     }
 
-    /// A copy of the server begins.
+    /// Records that a backup or copy of the server is starting.
     pub fn begin_copy(&self) {
         self.book.lock().expect("no writer panics").begin_copy();
     }
 
-    /// As [`check`](Self::check), of the copy that began last, once it is in another server.
+    /// Like [`check`](Self::check), but verifies a server restored from the most recent copy.
     pub fn check_copy(&self, client: &Client, when: &str) {
         let copy = self.book.lock().expect("no writer panics").copy();
         copy.judge(read_all(client)).unwrap_or_else(|wrong| panic!("{when}: {wrong}"));
     }
 
-    /// Batches whose content is certain.
+    /// Returns the number of batches whose content is known for certain.
     pub fn acknowledged(&self) -> usize {
         self.book.lock().expect("no writer panics").certain()
     }
 }
 
-/// Says at its end that all is over.
+/// Sets the stop flag when dropped.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -148,7 +148,7 @@ fn ask_until(nodes: &[Client], stop: &AtomicBool) {
     }
 }
 
-/// All points there are.
+/// Returns all points of the workload.
 pub fn read_all(client: &Client) -> Stored {
     let text = client.query("db", "SELECT v, f, s FROM m GROUP BY sid");
     let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");

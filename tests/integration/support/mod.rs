@@ -17,20 +17,20 @@ pub use ports::free_port;
 pub use receiver::Receiver;
 pub use volume::Volume;
 
-/// Something comes true within this: it takes a quarter of a second at most by design, the rest is for machines that are
-/// busy with other tests.
+/// Default timeout for waiting on a condition. Conditions normally hold within 250 ms; the rest is a margin
+/// for busy machines.
 pub(crate) const TRUE_WITHIN: Duration = Duration::from_secs(60);
 
-/// Waits until something is so; how long that took.
+/// Waits until `condition` holds and returns the elapsed time. Panics after the default timeout.
 pub fn wait_until(what: &str, is_so: impl FnMut() -> bool) -> Duration {
     wait_within(TRUE_WITHIN, what, is_so)
 }
 
-/// The same for what takes its time.
+/// Waits until `condition` holds and returns the elapsed time. Panics after `timeout`.
 pub fn wait_within(time: Duration, what: &str, mut is_so: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
     while !is_so() {
-        assert!(begun.elapsed() < time, "{what}: not within {time:?}");
+        assert!(begun.elapsed() < time, "timed out after {time:?} waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
     begun.elapsed()

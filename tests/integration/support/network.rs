@@ -1,6 +1,6 @@
-//! A network of its own for every node: namespaces on a bridge, cut and made to lose packets by nftables. Needs root.
+//! Gives each node a network namespace on a shared bridge, and injects packet loss with nftables. Needs root.
 //!
-//! What clients say is never touched: only what nodes say to each other.
+//! Faults affect only traffic between nodes, never client traffic.
 
 use std::fs::File;
 use std::io::Write;
@@ -8,7 +8,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-/// Nodes 1, 2 … and this process on one bridge. Addresses are of a range that no real network has (RFC 2544).
+/// A bridge that connects this process and the nodes, which are numbered from 1. Addresses come from the
+/// range reserved for benchmarking (RFC 2544).
 pub struct Network {
     name: String,
     subnet: String,
@@ -44,24 +45,24 @@ impl Network {
         format!("{}.{node}", self.subnet)
     }
 
-    /// What puts a process into the network of a node.
+    /// Returns a function that makes a command run in the node's namespace.
     pub fn entry(&self, node: usize) -> impl Fn(&mut Command) + Send + Sync + 'static {
-        let namespace = File::open(format!("/run/netns/{}-{node}", self.name)).expect("just made");
+        let namespace = File::open(format!("/run/netns/{}-{node}", self.name)).expect("the namespace exists");
         move |command| {
             let descriptor = namespace.as_raw_fd();
             let enter = move || {
-                // SAFETY: a system call on a descriptor that the closure of the caller keeps open.
+                // SAFETY: the outer closure owns the descriptor and keeps it open.
                 match unsafe { libc::setns(descriptor, libc::CLONE_NEWNET) } {
                     0 => Ok(()),
                     _ => Err(std::io::Error::last_os_error()),
                 }
             };
-            // SAFETY: it allocates nothing and takes no lock.
+            // SAFETY: `enter` does not allocate or take locks.
             unsafe { command.pre_exec(enter) };
         }
     }
 
-    /// From now on a node loses so many percent of what these others send; all else comes through.
+    /// Makes `node` drop `percent` of the packets from `others`, replacing its previous rules.
     pub fn lose(&self, node: usize, others: &[usize], percent: u64) {
         let some = if percent < 100 { format!("numgen random mod 100 < {percent}") } else { String::new() };
         let rule = |other: &usize| format!("ip saddr {} {some} drop\n", self.host(*other));
@@ -75,10 +76,10 @@ impl Network {
         let mut nft =
             nft.args(enter.split(' ')).stdin(Stdio::piped()).spawn().expect("ip and nft are installed");
         nft.stdin.take().expect("piped").write_all(table.as_bytes()).expect("nft reads");
-        assert!(nft.wait().expect("nft ends").success(), "{table}");
+        assert!(nft.wait().expect("nft exits").success(), "{table}");
     }
 
-    /// All of it works again.
+    /// Removes all faults.
     pub fn heal(&self) {
         (1..=self.nodes).for_each(|node| self.lose(node, &[], 0));
     }

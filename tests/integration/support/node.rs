@@ -1,4 +1,4 @@
-//! A real server on a folder and ports of its own.
+//! A real server process with its own directory and ports.
 
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -8,45 +8,46 @@ use std::time::{Duration, Instant};
 
 use super::{Client, free_port};
 
-/// Longest a start may take before a test gives up.
+/// Maximum time to wait for startup.
 const START_MAX: Duration = Duration::from_secs(60);
 
 pub struct Node {
     child: Option<Child>,
-    /// Configuration and log.
+    /// Holds the configuration file and the log.
     folder: tempfile::TempDir,
-    /// Everything the node keeps.
+    /// Parent of the meta, data and WAL directories.
     data: PathBuf,
-    /// Further keys of `[http]`, then further sections.
+    /// Extra `[http]` keys, optionally followed by other sections.
     pub configuration: String,
-    /// The port between nodes.
+    /// The RPC address.
     pub bind_address: String,
     binary: PathBuf,
-    /// What else the process is started with.
+    /// Customizes the command before each start.
     prepare: Box<dyn Fn(&mut Command) + Send + Sync>,
     host: String,
     port: u16,
 }
 
 impl Node {
-    /// Starts a node with these further keys of `[http]`, and further sections.
+    /// Starts a node. `configuration` holds extra `[http]` keys, optionally followed by other sections.
     pub fn start(configuration: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("a temporary directory");
         let data = folder.path().to_owned();
         Self::start_with(folder, data, configuration)
     }
 
-    /// As [`start`](Self::start), with its data in a folder of the caller's.
+    /// Like [`start`](Self::start), but stores the data in `data`.
     pub fn start_in(data: &Path, configuration: &str) -> Self {
-        Self::start_with(tempfile::tempdir().expect("a temporary folder"), data.to_owned(), configuration)
+        Self::start_with(tempfile::tempdir().expect("a temporary directory"), data.to_owned(), configuration)
     }
 
-    /// Starts a node of a cluster: a new one, or that of a member. It has one core, as many of them share the machine.
+    /// Starts a node that joins the cluster at `member`, or bootstraps one if `member` is empty. It uses one
+    /// core, because many nodes share the machine.
     pub fn start_member(member: &str) -> Self {
         Self::start_member_at("127.0.0.1", free_port(), member, "[engine]\ncores = 1", |_| {})
     }
 
-    /// The same at another address, with the port for other nodes, and prepared as in [`start_prepared`](Self::start_prepared).
+    /// Starts a cluster node on the given host and RPC port. `prepare` customizes its command.
     pub fn start_member_at(
         host: &str,
         node_port: u16,
@@ -61,7 +62,7 @@ impl Node {
         node
     }
 
-    /// As [`start`](Self::start), as another user, with other limits or variables.
+    /// Like [`start`](Self::start), but `prepare` can change the user, limits or environment.
     pub fn start_prepared(
         configuration: &str,
         prepare: impl Fn(&mut Command) + Send + Sync + 'static,
@@ -72,7 +73,8 @@ impl Node {
         node
     }
 
-    /// As [`start_prepared`](Self::start_prepared), for a user who may not see where the server was built.
+    /// Like [`start_prepared`](Self::start_prepared), but runs a copy of the binary, for users that cannot
+    /// access the build directory.
     pub fn start_copied(configuration: &str, prepare: impl Fn(&mut Command) + Send + Sync + 'static) -> Self {
         let mut node = Self::stopped(configuration);
         let copy = node.folder.path().join("tidemarkd");
@@ -89,29 +91,29 @@ impl Node {
     }
 
     fn stopped(configuration: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("a temporary directory");
         let data = folder.path().to_owned();
         Self::new(folder, data, configuration)
     }
 
     fn new(folder: tempfile::TempDir, data: PathBuf, configuration: &str) -> Self {
-        // Also for a node that runs as another user.
-        std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).expect("its owner may");
+        // The node may run as another user.
+        std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).expect("permissions can be set");
         let bind_address = "127.0.0.1:0".to_owned();
         let (configuration, prepare) = (configuration.to_owned(), Box::new(|_: &mut Command| {}));
-        // Figures are taken of a release build, named by the environment.
+        // `TIDEMARK_BINARY` selects another binary, such as a release build for measurements.
         let named = std::env::var_os("TIDEMARK_BINARY").map(PathBuf::from);
         let binary = named.unwrap_or_else(|| env!("CARGO_BIN_EXE_tidemarkd").into());
         let (host, port) = ("127.0.0.1".to_owned(), free_port());
         Self { child: None, folder, data, configuration, bind_address, binary, prepare, host, port }
     }
 
-    /// What a node says that does not start.
+    /// Expects startup to fail with this configuration, and returns the log.
     pub fn refusal(configuration: &str) -> String {
         Self::stopped(configuration).refused()
     }
 
-    /// As [`refusal`](Self::refusal), with other arguments or variables.
+    /// Like [`startup_error`](Self::startup_error), but `prepare` customizes the command.
     pub fn refusal_prepared(
         configuration: &str,
         prepare: impl Fn(&mut Command) + Send + Sync + 'static,
@@ -121,7 +123,7 @@ impl Node {
         node.refused()
     }
 
-    /// The same of one that is to join a member, with this port for other nodes.
+    /// Expects a node with this RPC address to fail to join `member`, and returns the log.
     pub fn refusal_to_join(bind_address: &str, member: &str) -> String {
         let mut node = Self::stopped("");
         node.bind_address = bind_address.to_owned();
@@ -140,15 +142,15 @@ impl Node {
                 None => std::thread::sleep(Duration::from_millis(10)),
             }
             let log = std::fs::read_to_string(node.folder.path().join("log")).unwrap_or_default();
-            assert!(!log.contains("tidemarkd is ready"), "it started");
-            assert!(begun.elapsed() < START_MAX, "neither started nor refused:\n{log}");
+            assert!(!log.contains("tidemarkd is ready"), "the node started unexpectedly");
+            assert!(begun.elapsed() < START_MAX, "the node neither started nor exited:\n{log}");
         };
         node.child = None;
-        assert!(!status.success(), "it ended well:\n{}", node.log());
+        assert!(!status.success(), "the node unexpectedly exited with status 0:\n{}", node.log());
         node.log()
     }
 
-    /// The folder with everything the node keeps.
+    /// Returns the parent of the meta, data and WAL directories.
     pub fn data(&self) -> &Path {
         &self.data
     }
@@ -157,18 +159,18 @@ impl Node {
         Client { address: format!("{}:{}", self.host, self.port) }
     }
 
-    /// The next start is of the server that was built with the tests, also where `TIDEMARK_BINARY` names another one.
+    /// Makes the next start use the binary built with the tests, even if `TIDEMARK_BINARY` is set.
     pub fn upgrade(&mut self) {
         self.binary = env!("CARGO_BIN_EXE_tidemarkd").into();
     }
 
-    /// The next start looks for the cluster at these addresses.
+    /// Makes the next start join the cluster at these addresses.
     pub fn join_at(&mut self, members: &str) {
         let members = members.to_owned();
         self.prepare = Box::new(move |command| _ = command.env("TIDEMARK_JOIN", &members));
     }
 
-    /// Starts the stopped node on the same folder.
+    /// Starts the stopped node with its existing data and waits until it is ready.
     pub fn start_again(&mut self) {
         self.spawn();
         let started = Instant::now();
@@ -177,14 +179,14 @@ impl Node {
                 .child
                 .as_mut()
                 .is_some_and(|child| child.try_wait().is_ok_and(|status| status.is_some()));
-            assert!(!exited && started.elapsed() < START_MAX, "the node does not start:\n{}", self.log());
+            assert!(!exited && started.elapsed() < START_MAX, "the node failed to start:\n{}", self.log());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Starts the process and does not wait for it to serve.
+    /// Starts the process without waiting until it is ready.
     pub fn spawn(&mut self) {
-        assert!(self.child.is_none(), "the node runs");
+        assert!(self.child.is_none(), "the node is already running");
         let log_requests =
             if self.configuration.contains("log-enabled") { "" } else { "log-enabled = false\n" };
         let config = self.folder.path().join("config");
@@ -211,7 +213,7 @@ impl Node {
         self.child = Some(command.spawn().expect("the server starts"));
     }
 
-    /// Waits until the process has ended, well or not.
+    /// Waits for the process to exit, ignoring its status.
     pub fn wait(&mut self) {
         let _ = self.child.take().expect("the node runs").wait();
     }
@@ -219,7 +221,7 @@ impl Node {
     /// Sends the process a signal.
     pub fn signal(&self, signal: i32) {
         let id = self.child.as_ref().expect("the node runs").id();
-        // SAFETY: a signal to a child that has not been waited for.
+        // SAFETY: the child has not been reaped, so its PID is still valid.
         unsafe { libc::kill(id as i32, signal) };
     }
 
@@ -227,7 +229,7 @@ impl Node {
         std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
-    /// Memory of the node's process that is in RAM.
+    /// Returns the resident set size of the process.
     pub fn resident_bytes(&self) -> u64 {
         let id = self.child.as_ref().map_or(0, Child::id);
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
@@ -235,36 +237,36 @@ impl Node {
         line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) << 10
     }
 
-    /// Files and connections the node's process has open.
+    /// Returns the number of open file descriptors.
     pub fn descriptors(&self) -> usize {
         let id = self.child.as_ref().map_or(0, Child::id);
         std::fs::read_dir(format!("/proc/{id}/fd")).map_or(0, Iterator::count)
     }
 
-    /// CPU time the node's process has taken.
+    /// Returns the CPU time that the process has used.
     pub fn cpu_time(&self) -> Duration {
         let id = self.child.as_ref().map_or(0, Child::id);
         let text = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-        // Behind the name, which may hold anything: user and system time, in hundredths of a second.
+        // Skip the command name, which may contain any character. User and system time are in 10 ms ticks.
         let rest = text.rsplit(')').next().unwrap_or_default();
         let ticks = rest.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok());
         Duration::from_millis(ticks.sum::<u64>() * 10)
     }
 
-    /// kill -9.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         let mut child = self.child.take().expect("the node runs");
         child.kill().expect("the node can be killed");
         let _ = child.wait();
     }
 
-    /// SIGTERM, and waits for the end; how long it took.
+    /// Sends SIGTERM, waits for a clean exit, and returns the elapsed time.
     pub fn stop(&mut self) -> Duration {
         let started = Instant::now();
         self.signal(libc::SIGTERM);
         let mut child = self.child.take().expect("the node runs");
-        let status = child.wait().expect("the node ends");
-        assert!(status.success(), "SIGTERM is a clean end, not {status}:\n{}", self.log());
+        let status = child.wait().expect("the node exits");
+        assert!(status.success(), "expected a clean exit after SIGTERM, got {status}:\n{}", self.log());
         started.elapsed()
     }
 }

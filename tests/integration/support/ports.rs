@@ -1,17 +1,18 @@
-//! Ports for servers that tests start.
+//! Allocates ports for test servers.
 //!
-//! One that the kernel chose may belong to somebody's connection a moment later. These lie below those it chooses from, and each test
-//! program takes them from blocks that it holds as long as it runs: others run beside it.
+//! A port chosen by the kernel can be reused by an outgoing connection before the server binds it, so these
+//! ports are below the ephemeral range. Each test process reserves blocks of ports until it exits, which lets
+//! several run concurrently.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
-/// The kernel chooses from 32,768 on.
+/// The ephemeral range starts at 32,768.
 const FIRST: u16 = 12_000;
 const BLOCKS: u16 = 200;
 const BLOCK_PORTS: u16 = 100;
 
-/// Blocks are held by listening on their first ports.
+/// A process reserves a block by listening on its first port.
 struct Ports {
     held: Vec<TcpListener>,
     next: u16,
@@ -20,7 +21,7 @@ struct Ports {
 
 static PORTS: Mutex<Ports> = Mutex::new(Ports { held: Vec::new(), next: 0, end: 0 });
 
-/// A port for streams or datagrams on this machine that nobody else gets.
+/// Returns a localhost port that is free for TCP and UDP and that no other test will receive.
 pub fn free_port() -> u16 {
     let mut ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     loop {

@@ -1,4 +1,4 @@
-//! A server that keeps what is posted to it: what a subscriber is.
+//! A mock subscriber that records the HTTP requests it receives.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::TRUE_WITHIN;
 
-/// Certificate and key of 127.0.0.1, PEM.
+/// PEM certificate and key for 127.0.0.1.
 pub const LOCALHOST: &str = include_str!("localhost.pem");
 
 fn tls() -> Arc<rustls::ServerConfig> {
@@ -22,26 +22,26 @@ fn tls() -> Arc<rustls::ServerConfig> {
     Arc::new(builder.with_no_client_auth().with_single_cert(chain, key).expect("a key of the certificate"))
 }
 
-/// A request as it came: its head and its body.
+/// A received HTTP request.
 #[derive(Debug, Clone)]
 pub struct Posted {
     pub head: String,
     pub body: String,
 }
 
-/// Listens until it is dropped; its thread ends with the process.
+/// A mock HTTP server. Its listener thread runs until the process exits.
 pub struct Receiver {
     pub port: u16,
     posted: Arc<Mutex<Vec<Posted>>>,
 }
 
 impl Receiver {
-    /// Answers everything with this status.
+    /// Starts a server that responds to every request with `status`.
     pub fn start(status: u16) -> Self {
         Self::start_with(move |stream, kept| serve(stream, status, kept))
     }
 
-    /// Speaks TLS, with the certificate of [`LOCALHOST`].
+    /// Like [`start`](Self::start), but serves TLS with the [`LOCALHOST`] certificate.
     pub fn start_tls(status: u16) -> Self {
         let config = tls();
         Self::start_with(move |stream, kept| {
@@ -66,12 +66,12 @@ impl Receiver {
         Self { port, posted }
     }
 
-    /// All requests so far.
+    /// Returns all requests received so far.
     pub fn posted(&self) -> Vec<Posted> {
         self.posted.lock().expect("no server panics").clone()
     }
 
-    /// Waits until the bodies that came hold so many lines; all requests.
+    /// Waits until the request bodies total at least `lines` lines, and returns all requests.
     pub fn wait_for_lines(&self, lines: usize) -> Vec<Posted> {
         let started = Instant::now();
         loop {
@@ -80,13 +80,13 @@ impl Receiver {
             if count >= lines {
                 return posted;
             }
-            assert!(started.elapsed() < TRUE_WITHIN, "only {count} lines came: {posted:?}");
+            assert!(started.elapsed() < TRUE_WITHIN, "received only {count} lines: {posted:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 }
 
-/// Requests with a `Content-Length`, one after the other.
+/// Serves the requests of one connection. Bodies must have a `Content-Length`.
 fn serve(mut stream: impl Read + Write, status: u16, kept: &Mutex<Vec<Posted>>) {
     let mut bytes = Vec::new();
     let mut chunk = [0; 4096];

@@ -1,10 +1,10 @@
-//! A disk of its own whose power can be cut: an ext4 image on a loop device. Needs root.
+//! An ext4 image on a loop device that can simulate power loss. Needs root.
 //!
-//! Two ways to lose what was not made durable:
-//! * **shutdown**: the file system is shut down without flushing its journal, so that names, lengths and extents that
-//!   were not synced are gone. What reached the device stays.
-//! * **cache**: the device is nbdkit with a write-back cache in memory, and nbdkit is killed, so that every byte that was
-//!   not flushed is gone too.
+//! There are two ways to lose unsynced data:
+//! - **Shutdown**: the file system is shut down without flushing its journal. Unsynced names, lengths and
+//!   extents are lost, but data that reached the device survives.
+//! - **Cache**: the device is nbdkit with an in-memory write-back cache. Killing nbdkit also loses every
+//!   unflushed byte.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 const IMAGE_BYTES: u64 = 1 << 30;
 
-/// `FS_IOC_SHUTDOWN`, and its flag to leave the journal unflushed.
+/// `FS_IOC_SHUTDOWN`, and its flag to skip the journal flush.
 const SHUTDOWN: libc::c_ulong = 0x8004_587d;
 const WITHOUT_FLUSH: u32 = 2;
 
-/// Longest anything of the kernel's may take.
+/// Maximum time to wait for a device or mount operation.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,21 +31,21 @@ pub struct Volume {
     folder: tempfile::TempDir,
     loss: Loss,
     device: String,
-    /// nbdkit and nbdfuse, where there are such.
+    /// The nbdkit and nbdfuse processes, if the loss mode uses them.
     servers: Vec<Child>,
 }
 
 impl Volume {
-    /// A new, empty file system.
+    /// Creates and mounts an empty file system.
     pub fn new(loss: Loss) -> Self {
         Self::with_bytes(loss, IMAGE_BYTES)
     }
 
-    /// As [`new`](Self::new), of this size.
+    /// Creates and mounts an empty file system of the given size.
     pub fn with_bytes(loss: Loss, bytes: u64) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("a temporary directory");
         for name in ["mount", "fuse"] {
-            std::fs::create_dir(folder.path().join(name)).expect("a folder");
+            std::fs::create_dir(folder.path().join(name)).expect("a directory");
         }
         let image = File::create(folder.path().join("image")).expect("an image");
         image.set_len(bytes).expect("a sparse image");
@@ -56,19 +56,19 @@ impl Volume {
         volume
     }
 
-    /// Where the file system is.
+    /// Returns the mount point.
     pub fn path(&self) -> PathBuf {
         self.folder.path().join("mount")
     }
 
-    /// The power goes. Nothing written from now on is kept.
+    /// Simulates power loss. Later writes are not persisted.
     pub fn cut(&mut self) {
         match self.loss {
             Loss::Shutdown => {
                 let root = File::open(self.path()).expect("the root of the file system");
-                // SAFETY: the call reads one number.
+                // SAFETY: the ioctl only reads one `u32` through the pointer.
                 let done = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &WITHOUT_FLUSH) };
-                assert_eq!(done, 0, "the file system can be shut down");
+                assert_eq!(done, 0, "failed to shut down the file system");
             }
             Loss::Cache => {
                 let nbdkit = &mut self.servers[0];
@@ -78,7 +78,7 @@ impl Volume {
         }
     }
 
-    /// The power is back. Whoever used the file system has ended before.
+    /// Remounts the file system. All processes that used it must have exited.
     pub fn restore(&mut self) {
         self.disconnect();
         self.connect();
@@ -113,7 +113,7 @@ impl Volume {
 
     fn disconnect(&mut self) {
         let mount = self.file("mount");
-        // The rings of a process that was killed hold its files a little longer.
+        // The io_uring instances of a killed process keep its files open briefly.
         let lazy: &[&str] = if self.loss == Loss::Cache { &["-l"] } else { &[] };
         wait_until("the file system is unmounted", || {
             let is_mounted =
@@ -154,7 +154,7 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
     output.is_ok_and(|output| output.status.success())
 }
 
-/// Runs a program to its end; what it printed.
+/// Runs a program, asserts that it succeeds, and returns its standard output.
 fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
@@ -166,7 +166,7 @@ fn run(program: &str, arguments: &[&str]) -> String {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_MAX;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {WAIT_MAX:?}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
