@@ -280,7 +280,8 @@ fn who_may_not_write_does_not_learn_which_databases_there_are() {
 fn senders_over_tcp_say_who_they_are() {
     let port = free_port();
     let node = node_with_users(&format!(
-        "[[tcp]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\"\nbatch-timeout = \"50ms\"\n"
+        "[[tcp]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\"\n\
+         batch-timeout = \"50ms\"\n"
     ));
     let talk = |text: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");

@@ -1,4 +1,19 @@
 //! Replays requests from well-known clients and compares the responses with InfluxDB's.
+//!
+//! Each `cases/*.case` file holds one client's requests, in order:
+//!
+//!     -- a comment
+//!     POST /write?db=x            spaces and quotes need no escaping
+//!     Content-Type: text/plain    headers; `Content-Encoding: gzip` compresses the body
+//!     | m v=1                     body lines
+//!     & q=SHOW DATABASES          or form fields
+//!     => 204                      the expected status
+//!     X-Influxdb-Version:         expected headers; an empty value matches anything
+//!     | {"results":…}             the expected body; empty if omitted
+//!
+//! To record responses, set `TIDEMARK_CASES_RECORD=HOST:PORT`. The tests then send the requests to that
+//! server and write its responses into the files. Requests prefixed with `1.8` are skipped, because the
+//! reference server is older; their responses are written by hand.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -68,8 +68,10 @@ fn what_the_server_does_is_remembered_and_told() {
     }
     let statements = told(&client, &[], "/ui/api/statements");
     let statements = statements[0]["told"].as_array().expect("a list");
-    let found =
-        statements.iter().find(|one| one["text"] == "SELECT v FROM m WHERE host = ?").expect("the statement is listed");
+    let found = statements
+        .iter()
+        .find(|one| one["text"] == "SELECT v FROM m WHERE host = ?")
+        .expect("the statement is listed");
     assert_eq!((&found["calls"], &found["errors"], &found["database"]), (&3.into(), &0.into(), &"db".into()));
 
     let mut health = serde_json::Value::Null;
@@ -192,7 +194,9 @@ fn any_node_tells_of_all() {
         let nodes = nodes.as_array().expect("a list").clone();
         nodes.iter().map(|node| (node["state"].clone(), node["told"]["cores"].clone())).collect::<Vec<_>>()
     };
-    wait_until("both nodes are reported as up", || states() == [("up".into(), 1.into()), ("up".into(), 1.into())]);
+    wait_until("both nodes are reported as up", || {
+        states() == [("up".into(), 1.into()), ("up".into(), 1.into())]
+    });
     drop(first);
     let silent = ("silent".into(), serde_json::Value::Null);
     wait_until("the stopped node is reported as unreachable", || states().contains(&silent));

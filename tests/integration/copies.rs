@@ -49,7 +49,7 @@ fn a_server_refuses_an_outdated_wal_and_that_of_its_original() {
     assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
     original.kill();
     let log = refusal(original.data(), copy.path());
-    assert!(log.contains("the WAL of this data is in"), "{log}");
+    assert!(log.contains("the existing WAL is in"), "{log}");
 }
 
 #[test]
@@ -61,5 +61,5 @@ fn a_server_refuses_a_wal_that_was_copied_before_its_last_writes() {
     assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
     original.kill();
     let log = refusal(original.data(), copy.path());
-    assert!(log.contains("the WAL of this data is in"), "{log}");
+    assert!(log.contains("the existing WAL is in"), "{log}");
 }

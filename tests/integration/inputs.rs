@@ -18,7 +18,8 @@ fn send(port: u16, text: &str) -> String {
 fn graphite_lines_come_by_tcp_and_udp() {
     let (tcp, udp) = (free_port(), free_port());
     let node = Node::start(&format!(
-        "[[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{tcp}\"\ndatabase = \"g\"\nbatch-timeout = \"50ms\"\n\
+        "[[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{tcp}\"\ndatabase = \"g\"\n\
+         batch-timeout = \"50ms\"\n\
          tags = [\"dc=x\"]\ntemplates = [\"servers.* .host.measurement*\", \"measurement*\"]\n\
          [[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{udp}\"\ndatabase = \"u\"\nprotocol = \"udp\"\n\
          batch-timeout = \"50ms\"\n"
@@ -45,7 +46,8 @@ fn graphite_lines_come_by_tcp_and_udp() {
 fn opentsdb_puts_come_as_lines_and_as_json_on_one_port() {
     let port = free_port();
     let node = Node::start(&format!(
-        "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"o\"\nbatch-timeout = \"50ms\"\n"
+        "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"o\"\n\
+         batch-timeout = \"50ms\"\n"
     ));
     let client = node.client();
     assert_eq!(
@@ -74,7 +76,8 @@ fn a_put_over_http_is_answered_when_it_is_durable() {
     let port = free_port();
     // With this batch timeout, the kill would lose the points if HTTP puts were batched like telnet lines.
     let mut node = Node::start(&format!(
-        "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"o\"\nbatch-timeout = \"1h\"\n"
+        "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"o\"\n\
+         batch-timeout = \"1h\"\n"
     ));
     node.client().query_until("", "SHOW DATABASES", "[\"o\"]");
     let http = Client { address: format!("127.0.0.1:{port}") };
@@ -93,7 +96,7 @@ fn a_put_over_http_is_answered_when_it_is_durable() {
     assert!(status == 400 && told.contains("1 of 3 data points had errors"), "{told}");
     assert_eq!(put("?summary", &mixed), (400, r#"{"success":2,"failed":1}"#.to_owned()));
     let (status, told) = put("?details", &mixed);
-    assert!(status == 400 && told.contains(r#""error":"the value is no number""#), "{told}");
+    assert!(status == 400 && told.contains(r#""error":"the value is not a number""#), "{told}");
     assert_eq!(
         put("?details=true", &point("a", "4")),
         (200, r#"{"success":1,"failed":0,"errors":[]}"#.to_owned())
@@ -175,7 +178,7 @@ fn collectd_protection_without_its_users_is_refused_at_start() {
         "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"",
     );
     refused(&asking("sign", "/nowhere"), "collectd.auth-file /nowhere: No such file or directory");
-    refused(&asking("encrypt", "/dev/null"), "collectd.auth-file /dev/null: it names no users");
+    refused(&asking("encrypt", "/dev/null"), "collectd.auth-file /dev/null: the file contains no users");
 }
 
 /// Asserts that a node with this listener enabled fails to start and prints `expected`.
@@ -183,7 +186,8 @@ fn refused(section: &str, why: &str) {
     let folder = tempfile::tempdir().expect("a directory");
     let config = folder.path().join("config");
     let text = format!(
-        "bind-address = \"127.0.0.1:0\"\n[meta]\ndir = \"{0}/m\"\n[data]\ndir = \"{0}/d\"\n[http]\nbind-address = \"127.0.0.1:0\"\n\
+        "bind-address = \"127.0.0.1:0\"\n[meta]\ndir = \"{0}/m\"\n[data]\ndir = \"{0}/d\"\n[http]\n\
+         bind-address = \"127.0.0.1:0\"\n\
          {section}enabled = true\n",
         folder.path().display()
     );

@@ -73,7 +73,8 @@ fn a_clock_far_ahead_of_the_time_that_was_saved_costs_no_data() {
     node.stop();
     // Simulate the jump by setting the persisted time ten years back.
     let saved_ns = now_ns - 3_650 * DAY_NS;
-    std::fs::write(node.data().join("data/clock"), format!("{saved_ns} 0\n")).expect("the clock file is writable");
+    std::fs::write(node.data().join("data/clock"), format!("{saved_ns} 0\n"))
+        .expect("the clock file is writable");
     node.start_again();
     wait_until("the clock jump is logged", || node.log().contains("the clock is ahead"));
     let client = node.client();
@@ -83,6 +84,8 @@ fn a_clock_far_ahead_of_the_time_that_was_saved_costs_no_data() {
     assert_eq!(client.write("db=old", &format!("m v=1 {}", saved_ns - 30 * DAY_NS)).status, 204);
     client.query("", "ALTER RETENTION POLICY autogen ON old DURATION 7d");
     // Retention drops only data that has expired according to the retention clock.
-    wait_until("retention drops the expired data", || !client.query("old", "SELECT v FROM m").contains("values"));
+    wait_until("retention drops the expired data", || {
+        !client.query("old", "SELECT v FROM m").contains("values")
+    });
     assert!(client.query("kept", "SELECT v FROM m").contains("values"));
 }

@@ -71,8 +71,8 @@ fn writes() -> Vec<Case> {
         line("m v=1e999 2", "invalid float"),
         line(
             "m v=99999999999999999999i 2",
-            "unable to parse integer 99999999999999999999: strconv.ParseInt: parsing \"99999999999999999999\": value \
-             out of range",
+            "unable to parse integer 99999999999999999999: strconv.ParseInt: parsing \
+             \"99999999999999999999\": value out of range",
         ),
         line("m v=1 9223372036854775807", "time outside range -9223372036854775806 - 9223372036854775806"),
         line(
@@ -83,8 +83,8 @@ fn writes() -> Vec<Case> {
             WRITE,
             b"m v=1i 2",
             400,
-            "partial write: field type conflict: input field \"v\" on measurement \"m\" is type integer, already exists \
-             as type float dropped=1",
+            "partial write: field type conflict: input field \"v\" on measurement \"m\" is type integer, \
+             already exists as type float dropped=1",
         ),
         error(
             WRITE,
@@ -96,7 +96,8 @@ fn writes() -> Vec<Case> {
             WRITE,
             b"m time=1 2",
             400,
-            "partial write: invalid field name: input field \"time\" on measurement \"m\" is invalid dropped=1",
+            "partial write: invalid field name: input field \"time\" on measurement \"m\" is invalid \
+             dropped=1",
         ),
         Case { headers: &[("Content-Encoding", "gzip")], ..error(WRITE, b"no gzip", 400, "unexpected EOF") },
         Case { headers: &[("Content-Encoding", "gzip")], ..error(WRITE, CUT_GZIP, 400, "unexpected EOF") },
@@ -120,8 +121,8 @@ fn queries() -> Vec<Case> {
             "/query?db=db&q=selec+1",
             b"",
             400,
-            "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, GRANT, REVOKE, \
-             ALTER, SET, KILL at line 1, char 1",
+            "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, GRANT, \
+             REVOKE, ALTER, SET, KILL at line 1, char 1",
         ),
         error(
             "/query?db=db&q=SELECT+v+FROM+/(/",

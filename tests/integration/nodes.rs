@@ -140,7 +140,7 @@ fn a_server_without_a_port_for_other_nodes_serves_clients() {
     for address in [taken.1.as_str(), "0.0.0.0:0"] {
         node.stop();
         node.bind_address = address.to_owned();
-        let told = |node: &Node| node.log().matches("other nodes cannot reach this one").count();
+        let told = |node: &Node| node.log().matches("not listening for other nodes").count();
         let before = told(&node);
         node.start_again();
         wait_until("the warning is logged", || told(&node) > before);

@@ -142,7 +142,8 @@ fn lines_of_windows_are_those_of_any_other_system() {
     let (udp, tcp) = (free_port(), free_port());
     let section = |name: &str, port: u16| {
         format!(
-            "[[{name}]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"{name}\"\nbatch-timeout = \"50ms\"\n"
+            "[[{name}]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"{name}\"\n\
+             batch-timeout = \"50ms\"\n"
         )
     };
     let node = Node::start(&(section("udp", udp) + &section("tcp", tcp)));
@@ -165,7 +166,9 @@ fn lines_of_windows_are_those_of_any_other_system() {
                 "SELECT * FROM door; SELECT * FROM power; SELECT * FROM log; SHOW MEASUREMENTS",
             )
         };
-        wait_until("all lines are stored", || ask().contains("\"measurements\"") && ask().contains("\"log\""));
+        wait_until("all lines are stored", || {
+            ask().contains("\"measurements\"") && ask().contains("\"log\"")
+        });
         let got = ask();
         for wanted in
             [r#"[[1,"hall","open"]]"#, "[[1,412]]", r#"[[1,"a\r\nb"]]"#, r#"[["door"],["log"],["power"]]"#]

@@ -182,7 +182,8 @@ fn reject(reason: &str, line: &str, precision: &str, sender: &str) -> [String; 4
 
 fn conflict(field: &str, measurement: &str, is: &str, exists: &str) -> String {
     format!(
-        "field type conflict: input field \"{field}\" on measurement \"{measurement}\" is type {is}, already exists as type {exists}"
+        "field type conflict: input field \"{field}\" on measurement \"{measurement}\" is type {is}, \
+         already exists as type {exists}"
     )
 }
 
@@ -300,9 +301,9 @@ fn points_of_other_protocols_are_listed_as_they_were_sent_or_as_lines() {
         "o",
         vec![
             reject(beyond, "old,host=a value=1 1000000000000000000", "ns", here),
-            reject("the timestamp has neither 10 digits nor 13", "put m 15 1", "s", here),
+            reject("the timestamp must have 10 or 13 digits", "put m 15 1", "s", here),
             reject(
-                "the value is no number",
+                "the value is not a number",
                 r#"{"metric":"m","timestamp":1000000000,"value":"much"}"#,
                 "s",
                 here,

@@ -117,7 +117,8 @@ fn the_log_and_the_certificate_are_opened_anew_when_asked() {
     fs::write(&certificate, LOCALHOST).expect("a file");
     let port = free_port();
     let mut node = Node::start(&format!(
-        "log-enabled = true\naccess-log-path = {log:?}\n[[tcp]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\n\
+        "log-enabled = true\naccess-log-path = {log:?}\n[[tcp]]\nenabled = true\n\
+         bind-address = \"127.0.0.1:{port}\"\n\
          tls-enabled = true\ncertificate = {certificate:?}\n"
     ));
     assert!(is_shown(port, LOCALHOST) && !is_shown(port, RENEWED));
@@ -136,7 +137,7 @@ fn the_log_and_the_certificate_are_opened_anew_when_asked() {
     // An invalid certificate file leaves the current certificate in use.
     fs::write(&certificate, "nothing").expect("a file");
     node.signal(libc::SIGHUP);
-    wait_until("the failed reload is logged", || node.log().contains("the old certificates stay in use"));
+    wait_until("the failed reload is logged", || node.log().contains("failed to reload certificates"));
     assert!(is_shown(port, RENEWED));
     node.stop();
 }
@@ -165,7 +166,7 @@ fn an_access_log_that_cannot_be_opened_goes_to_standard_error() {
     let node = Node::start(&format!("log-enabled = true\naccess-log-path = {:?}\n", folder.path()));
     node.client().request("GET", "/ping?there", &[], b"");
     wait_until("the request is logged", || node.log().contains("/ping?there"));
-    wait_until("the fallback is logged", || node.log().contains("the access log cannot be opened"));
+    wait_until("the fallback is logged", || node.log().contains("failed to open the access log"));
 }
 
 #[test]

@@ -13,7 +13,8 @@ fn subscribers_get_what_is_written_with_timestamps_in_nanoseconds() {
     client.query("", "CREATE DATABASE db");
     let (first, second) = (Receiver::start(204), Receiver::start(204));
     let create = format!(
-        "CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL 'http://me:pass@127.0.0.1:{}', 'http://127.0.0.1:{}'",
+        "CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL 'http://me:pass@127.0.0.1:{}', \
+         'http://127.0.0.1:{}'",
         first.port, second.port
     );
     assert_eq!(client.query("", &create), r#"{"results":[{"statement_id":0}]}"#);
@@ -93,7 +94,8 @@ fn https_subscribers_are_those_whose_certificate_is_trusted() {
     std::fs::write(&trusted, LOCALHOST).expect("a file");
     let create = |port: u16| {
         format!(
-            "CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL 'https://127.0.0.1:{port}'"
+            "CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL \
+             'https://127.0.0.1:{port}'"
         )
     };
     for trust in [format!("ca-certs = {trusted:?}"), "insecure-skip-verify = true".to_owned()] {

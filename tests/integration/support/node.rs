@@ -98,7 +98,8 @@ impl Node {
 
     fn new(folder: tempfile::TempDir, data: PathBuf, configuration: &str) -> Self {
         // The node may run as another user.
-        std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).expect("permissions can be set");
+        std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755))
+            .expect("permissions can be set");
         let bind_address = "127.0.0.1:0".to_owned();
         let (configuration, prepare) = (configuration.to_owned(), Box::new(|_: &mut Command| {}));
         // `TIDEMARK_BINARY` selects another binary, such as a release build for measurements.

@@ -166,7 +166,7 @@ fn run(program: &str, arguments: &[&str]) -> String {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_MAX;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out after {WAIT_MAX:?} waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
