@@ -1,9 +1,9 @@
-//! What the server answers, as the shell reads it. Numbers keep the text they came with.
+//! Query responses as the shell deserializes them. Numbers retain their original text.
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// One document of an answer: all of it, or a chunk.
+/// One JSON document from `/query`: a complete response, or one chunk of it.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Answer {
@@ -26,7 +26,7 @@ pub struct Series {
     pub tags: Map<String, Value>,
     pub columns: Vec<String>,
     pub values: Vec<Vec<Value>>,
-    /// More of this series follows in a later chunk.
+    /// True if the series continues in a later chunk.
     pub partial: bool,
 }
 
@@ -38,14 +38,14 @@ pub struct Message {
 }
 
 impl Answer {
-    /// The answer's own error, or that of the first statement that has one.
+    /// Returns the top-level error, or else the first statement error.
     pub fn first_error(&self) -> Option<&str> {
         self.error.as_deref().or_else(|| self.results.iter().find_map(|result| result.error.as_deref()))
     }
 }
 
 impl Series {
-    /// Tags by key.
+    /// Returns the tags, sorted by key.
     pub fn sorted_tags(&self) -> Vec<(&str, &str)> {
         let mut tags: Vec<(&str, &str)> =
             self.tags.iter().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect();
@@ -53,12 +53,12 @@ impl Series {
         tags
     }
 
-    /// The same series as `other`, so that its rows continue the other's.
+    /// Returns whether this series has the same name, tags and columns as `other`.
     pub fn continues(&self, other: &Series) -> bool {
         self.name == other.name && self.tags == other.tags && self.columns == other.columns
     }
 
-    /// The series without its rows.
+    /// Returns a copy of the series without its rows.
     pub fn head(&self) -> Series {
         Series {
             name: self.name.clone(),
@@ -69,7 +69,7 @@ impl Series {
     }
 }
 
-/// A value as plain text; nothing for null.
+/// Formats a value as unquoted text. Null becomes the empty string.
 pub fn plain(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn numbers_keep_their_text() {
-        let text = r#"{"results":[{"statement_id":0,"series":[{"name":"m","columns":["time","v"],"values":[[1000000000000000001,1.50],[2,1e+21],[3,null]]}]}]}"#;
+        let text = r#"{"results":[{"statement_id":0,"series":[{"name":"m","columns":["time","v"],
+            "values":[[1000000000000000001,1.50],[2,1e+21],[3,null]]}]}]}"#;
         let answer: Answer = serde_json::from_str(text).unwrap();
         let rows = &answer.results[0].series[0].values;
         assert_eq!(plain(&rows[0][0]), "1000000000000000001");

@@ -1,4 +1,4 @@
-//! The words with a backslash, after `psql`'s.
+//! Backslash commands, modeled on those of `psql`.
 
 use std::io::Write;
 
@@ -11,7 +11,7 @@ use super::session::{Result, Session};
 use super::{script, text, watch, words};
 use crate::influxql::quote_ident;
 
-/// Scripts that call scripts.
+/// Maximum nesting depth of `\i`, which stops scripts that include themselves.
 const SCRIPT_DEPTH_MAX: usize = 16;
 
 pub fn run(session: &mut Session, line: &str) -> Result {
@@ -24,7 +24,7 @@ pub fn run(session: &mut Session, line: &str) -> Result {
         "\\?" | "\\h" => session.say(words::help().trim_end()),
         "\\l" => statement(session, "SHOW DATABASES"),
         "\\c" if argument.is_empty() => session.say(&format!(
-            "You are connected to {} and use database \"{}\".",
+            "Connected to {}, using database \"{}\".",
             session.connection.target().address.url(),
             session.settings.database
         )),
@@ -39,7 +39,7 @@ pub fn run(session: &mut Session, line: &str) -> Result {
             statement(session, &format!("SHOW MEASUREMENTS{with}"))
         }
         "\\drp" if argument.is_empty() && session.settings.database.is_empty() => {
-            session.refuse("\\drp needs a database: \\drp <db>, or use one")
+            session.refuse("no database selected: run \\drp <db>, or select one with \"use <db>\"")
         }
         "\\drp" => {
             let database =
@@ -50,7 +50,7 @@ pub fn run(session: &mut Session, line: &str) -> Result {
         "\\du" => statement(session, "SHOW USERS"),
         "\\ps" => statement(session, "SHOW QUERIES"),
         "\\kill" if argument.parse::<u64>().is_err() => {
-            session.refuse("\\kill needs the id of a query: see \\ps")
+            session.refuse("\\kill requires a query ID; run \\ps to list queries")
         }
         "\\kill" => statement(session, &format!("KILL QUERY {argument}")),
         "\\f" if argument.is_empty() => session.say(session.settings.format.name()),
@@ -85,7 +85,7 @@ pub fn run(session: &mut Session, line: &str) -> Result {
                 Err(error) => session.refuse(&format!("{argument}: {error}")),
             }
         }
-        unknown => session.refuse(&format!("unknown word {unknown}; \\? lists them")),
+        unknown => session.refuse(&format!("unknown command {unknown}; type \\? for help")),
     }
 }
 
@@ -93,7 +93,7 @@ fn on_or_off(is_on: bool) -> &'static str {
     if is_on { "on" } else { "off" }
 }
 
-/// A name as it was typed may be quoted already.
+/// Quotes an identifier unless the user already did.
 fn quoted(name: &str) -> String {
     if name.starts_with('"') { name.to_owned() } else { quote_ident(name) }
 }
@@ -107,10 +107,10 @@ fn toggle_vertical(session: &mut Session) -> Result {
             settings.format = Format::Vertical;
         }
     }
-    session.say(&format!("Answers are {}.", session.settings.format.name()))
+    session.say(&format!("Output format is {}.", session.settings.format.name()))
 }
 
-/// A measurement's tags and fields in one list.
+/// Prints the tag keys and field keys of a measurement.
 fn describe(session: &mut Session, name: &str) -> Result {
     let from = quoted(name);
     let text = format!("SHOW TAG KEYS FROM {from}; SHOW FIELD KEYS FROM {from}");
@@ -126,7 +126,7 @@ fn describe(session: &mut Session, name: &str) -> Result {
     let rows = described(&answer);
     if rows.is_empty() {
         return session
-            .refuse(&format!("no measurement {name} in database \"{}\"", session.settings.database));
+            .refuse(&format!("measurement {name} not found in database \"{}\"", session.settings.database));
     }
     let mut text = String::new();
     let widest = rows.iter().map(|(column, _)| column.chars().count()).max().unwrap_or_default();
@@ -139,7 +139,8 @@ fn describe(session: &mut Session, name: &str) -> Result {
     Ok(sheet.end()?)
 }
 
-/// Names with what they are: the first result has tags, the second fields and their types.
+/// Returns the name and kind of each column. The first result must hold the tag keys, and the second the
+/// field keys and types.
 fn described(answer: &Answer) -> Vec<(String, String)> {
     let mut rows = Vec::new();
     for (at, result) in answer.results.iter().enumerate() {
@@ -156,10 +157,10 @@ fn described(answer: &Answer) -> Vec<(String, String)> {
 
 fn run_file(session: &mut Session, path: &str) -> Result {
     if path.is_empty() {
-        return session.refuse("\\i needs a file");
+        return session.refuse("\\i requires a file name");
     }
     if session.script_depth >= SCRIPT_DEPTH_MAX {
-        return session.refuse("too many scripts within scripts");
+        return session.refuse("scripts are nested too deeply; check for a script that includes itself");
     }
     let read = std::fs::read(path).map_err(|error| error.to_string()).and_then(text::read);
     let text = match read {

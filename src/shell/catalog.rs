@@ -1,5 +1,6 @@
-//! The names completion offers: databases, retention policies, measurements, tags, fields, tag values. Asked from the
-//! server when they are first wanted, remembered for a while, never more of them than a person would look through.
+//! A cache of schema names for tab completion: databases, retention policies, measurements, tag keys, field
+//! keys and tag values. Each list is fetched on first use, is limited in length and expires after a short
+//! time.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -9,18 +10,18 @@ use super::answer::plain;
 use super::connection::{Ask, Connection};
 use crate::influxql::{quote_ident, quote_string};
 
-/// A list older than this is asked for again.
+/// How long a fetched list stays valid.
 const AGE_MAX: Duration = Duration::from_secs(30);
-/// After a failure, this long nothing is asked: a server that does not answer must not make every key slow.
+/// How long a failed lookup is cached, so that an unresponsive server does not delay every key press.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(5);
-/// Longest a key press may wait for names.
+/// Timeout of one lookup, which blocks the line editor.
 const WAIT_MAX: Duration = Duration::from_millis(400);
-/// Names of one list.
+/// Maximum number of names in a list.
 const NAMES_MAX: usize = 1_000;
-/// Lists remembered at once.
+/// Maximum number of cached lists. The cache is cleared when it is full.
 const LISTS_MAX: usize = 200;
 
-/// Which names.
+/// Identifies a list of names.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum List {
     Databases,
@@ -30,7 +31,7 @@ pub enum List {
     Measurements {
         database: String,
     },
-    /// With an empty measurement: of all.
+    /// An empty `measurement` selects all measurements.
     Tags {
         database: String,
         measurement: String,
@@ -46,20 +47,20 @@ pub enum List {
     },
 }
 
-/// A name, and what is worth saying about it.
+/// A schema name to offer as a completion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Name {
     pub text: String,
-    /// A field's type; empty for everything else.
+    /// The data type if the name is a field key, otherwise empty.
     pub field_type: String,
 }
 
-/// One per session, shared with the line editor's completer.
+/// The session's name cache. Clones share their state with the line editor's completer.
 #[derive(Clone)]
 pub struct Catalog(Arc<Mutex<State>>);
 
 struct State {
-    /// `None`: nothing is asked, only what is known is answered.
+    /// If `None`, lookups return only cached lists.
     connection: Option<Connection>,
     database: String,
     lists: HashMap<List, (Instant, Duration, Arc<[Name]>)>,
@@ -70,7 +71,7 @@ impl Catalog {
         Self(Arc::new(Mutex::new(State { connection: None, database: String::new(), lists: HashMap::new() })))
     }
 
-    /// Another server or user.
+    /// Switches to a new connection and clears the cache.
     pub fn connect(&self, connection: Connection) {
         if let Ok(mut state) = self.0.lock() {
             state.connection = Some(connection);
@@ -88,14 +89,14 @@ impl Catalog {
         self.0.lock().map(|state| state.database.clone()).unwrap_or_default()
     }
 
-    /// Everything is asked anew from here on.
+    /// Clears the cache, so that every list is fetched again.
     pub fn forget(&self) {
         if let Ok(mut state) = self.0.lock() {
             state.lists.clear();
         }
     }
 
-    /// The names; none if the server does not tell them in time.
+    /// Returns a list from the cache or the server. The list is empty if the lookup fails or times out.
     pub fn names(&self, list: List) -> Arc<[Name]> {
         let Ok(mut state) = self.0.lock() else { return Arc::new([]) };
         if let Some((since, age_max, names)) = state.lists.get(&list)
@@ -124,7 +125,7 @@ impl Catalog {
     }
 }
 
-/// The statement that tells a list, its database, and the column the names are in.
+/// Returns the statement that fetches a list, the database to run it on, and the index of the name column.
 fn statement(list: &List) -> (String, &str, usize) {
     let from = |measurement: &str| match measurement {
         "" => String::new(),
@@ -174,7 +175,7 @@ fn ask(connection: &Connection, list: &List) -> Option<Vec<Name>> {
     Some(names)
 }
 
-/// A tag's value as it stands in a condition.
+/// Quotes a tag value for use in a `WHERE` clause.
 pub fn quoted_value(value: &str) -> String {
     quote_string(value)
 }

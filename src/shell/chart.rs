@@ -1,4 +1,4 @@
-//! Time series as lines of Braille dots: two by four dots a character, time to the right, a colour per line.
+//! Draws time series as line charts in Braille characters. Each character is a grid of 2 by 4 dots.
 
 use std::io::{self, Write};
 
@@ -9,13 +9,13 @@ use serde_json::Value;
 use super::answer::{Answer, Series};
 use super::format::{Formatter, visible};
 
-/// Where no terminal says how large it is.
+/// Columns and rows to assume when the output is not a terminal.
 const SIZE: (usize, usize) = (80, 24);
-/// Lines of a chart, however high the terminal is.
+/// Maximum height of a chart, in terminal rows.
 const HEIGHT_MAX: usize = 24;
-/// Points that are drawn; a terminal has far fewer dots.
+/// Maximum number of points to plot. This is far more than a terminal can resolve.
 const POINTS_MAX: usize = 1_000_000;
-/// Lines that are drawn: more cannot be told apart.
+/// Maximum number of lines to plot. More would be hard to distinguish.
 const LINES_MAX: usize = 12;
 
 const COLOURS: [Color; 6] =
@@ -29,15 +29,15 @@ pub struct Chart {
     left_out: usize,
 }
 
-/// A column of a series.
+/// One plotted line, which shows a numeric column of a series.
 struct Line {
     name: String,
-    /// Nanoseconds and values.
+    /// Pairs of a timestamp in nanoseconds and a value.
     points: Vec<(i64, f64)>,
 }
 
 impl Chart {
-    /// For a terminal of this size, or for none.
+    /// Creates a chart. `size` is the terminal's columns and rows, or `None` if there is no terminal.
     pub fn new(size: Option<(usize, usize)>) -> Self {
         Self {
             size: size.unwrap_or(SIZE),
@@ -96,17 +96,17 @@ impl Formatter for Chart {
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()> {
         self.lines.retain(|line| !line.points.is_empty());
         let Some(extent) = Extent::of(&self.lines) else {
-            return writeln!(out, "(nothing to chart: the answer has no numbers over time)");
+            return writeln!(out, "(nothing to chart: the result has no numeric time series)");
         };
         self.draw(&extent, out)?;
         for (at, line) in self.lines.iter().enumerate() {
             writeln!(out, "  {} {}", self.coloured("⣿", at), visible(&line.name))?;
         }
         if self.left_out > 0 {
-            writeln!(out, "  and others: a chart has {LINES_MAX} lines at most")?;
+            writeln!(out, "  some series are omitted: a chart shows at most {LINES_MAX} lines")?;
         }
         if self.points == POINTS_MAX {
-            writeln!(out, "  only the first {POINTS_MAX} points: GROUP BY time() makes fewer")?;
+            writeln!(out, "  showing only the first {POINTS_MAX} points; use GROUP BY time() to downsample")?;
         }
         Ok(())
     }
@@ -130,7 +130,7 @@ impl Chart {
             }
         }
         for (row, label) in labels.iter().enumerate() {
-            // A label on every fourth line, and at both ends.
+            // Label every fourth row and the last row.
             let label = if row % 4 == 0 || row + 1 == height { label.as_str() } else { "" };
             write!(out, "{label:>margin$} ┤")?;
             for column in 0..width {
@@ -156,7 +156,7 @@ impl Chart {
     }
 }
 
-/// What the axes reach over.
+/// The ranges of both axes.
 struct Extent {
     time_first: i64,
     time_last: i64,
@@ -172,7 +172,7 @@ impl Extent {
             low = low.min(value);
             high = high.max(value);
         }
-        // A flat line runs through the middle.
+        // Widen an empty range so that a constant series is centered.
         if low == high {
             let room = if low == 0.0 { 1.0 } else { low.abs() / 2.0 };
             (low, high) = (low - room, high + room);
@@ -185,7 +185,7 @@ impl Extent {
         })
     }
 
-    /// The value in the middle of a row.
+    /// Returns the y-axis label of a row.
     fn label(&self, row: usize, height: usize) -> String {
         let share = 1.0 - row as f64 / (height - 1) as f64;
         let value = self.low * (1.0 - share) + self.high * share;
@@ -201,13 +201,13 @@ impl Extent {
     fn dot(&self, time: i64, value: f64, canvas: &Canvas) -> (i64, i64) {
         let span = (i128::from(self.time_last) - i128::from(self.time_first)).max(1) as f64;
         let along = (i128::from(time) - i128::from(self.time_first)) as f64 / span;
-        // Halves first: the difference of two large numbers may be infinite.
+        // Halve before subtracting, because the difference of two large values can overflow.
         let up = (value / 2.0 - self.low / 2.0) / (self.high / 2.0 - self.low / 2.0);
         let (right, bottom) = ((canvas.width * 2 - 1) as f64, (canvas.height * 4 - 1) as f64);
         ((along * right).round() as i64, ((1.0 - up) * bottom).round() as i64)
     }
 
-    /// Both ends of the time axis, as precise as its length asks for.
+    /// Formats both ends of the time axis, with a precision that suits its length.
     fn times(&self) -> (String, String) {
         let day = 86_400_000_000_000i128;
         let span = i128::from(self.time_last) - i128::from(self.time_first);
@@ -224,7 +224,7 @@ impl Extent {
 struct Canvas {
     width: usize,
     height: usize,
-    /// Dots of a character, and the line that touched it last.
+    /// For each character, its dot bitmask and the index of the last line drawn through it.
     cells: Vec<(u8, u8)>,
 }
 
@@ -243,7 +243,7 @@ impl Canvas {
         }
     }
 
-    /// A straight line of dots.
+    /// Draws a straight line between two dots.
     fn segment(&mut self, from: (i64, i64), to: (i64, i64), line: usize) {
         let steps = (to.0 - from.0).abs().max((to.1 - from.1).abs());
         for step in 0..=steps {
@@ -270,7 +270,8 @@ mod tests {
     #[test]
     fn a_rising_line_rises() {
         let text = chart(
-            r#"{"results":[{"series":[{"name":"m","tags":{"h":"a"},"columns":["time","v","s"],"values":[[0,0,"x"],[60000000000,10,"y"]]}]}]}"#,
+            r#"{"results":[{"series":[{"name":"m","tags":{"h":"a"},"columns":["time","v","s"],
+                "values":[[0,0,"x"],[60000000000,10,"y"]]}]}]}"#,
         );
         let rows: Vec<&str> = text.lines().collect();
         assert!(

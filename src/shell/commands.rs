@@ -1,4 +1,4 @@
-//! The words of `influx`, with its texts.
+//! The commands of InfluxDB's `influx` shell. Their output matches `influx`.
 
 use std::io::{self, Write};
 
@@ -13,7 +13,7 @@ use super::session::{PRECISIONS, Result, Session, Stop};
 use super::words;
 use crate::influxql::quote_ident;
 
-/// Runs a line: a word of the shell, or InfluxQL.
+/// Runs one input line, which is either a shell command or InfluxQL.
 pub fn run(session: &mut Session, line: &str) -> Result {
     let lower = line.trim().to_lowercase();
     let Some(first) = lower.split_whitespace().next() else {
@@ -55,7 +55,7 @@ pub fn run(session: &mut Session, line: &str) -> Result {
     }
 }
 
-/// What follows the word, as `influx` finds it.
+/// Extracts the argument of a command the way `influx` does.
 fn argument(lower: &str, word: &str) -> String {
     lower.replace(word, "").trim().trim_end_matches(';').trim().to_owned()
 }
@@ -143,8 +143,8 @@ pub fn use_database(session: &mut Session, line: &str) -> Result {
     }
     let statement = format!("SHOW RETENTION POLICIES ON {}", quote_ident(&database));
     let hint = format!(
-        "ERR: RETENTION POLICY {policy} doesn't exist. Run SHOW RETENTION POLICIES ON {database:?} for a list of \
-         existing retention polices."
+        "ERR: RETENTION POLICY {policy} doesn't exist. Run SHOW RETENTION POLICIES ON {database:?} for a \
+         list of existing retention polices."
     );
     if exists(session, &statement, &policy, &hint)? {
         session.settings.retention_policy.clone_from(&policy);
@@ -153,7 +153,9 @@ pub fn use_database(session: &mut Session, line: &str) -> Result {
     Ok(())
 }
 
-/// Whether a name is in the first column. A user who may not ask is believed.
+/// Returns whether `name` is in the first column of the statement's result, and prints `hint` if it is not.
+/// If the server rejects the statement and a username is set, assumes that the name exists, because the user
+/// may not have the privilege to list names.
 fn exists(session: &Session, statement: &str, name: &str, hint: &str) -> Result<bool> {
     let ask = Ask { text: statement.to_owned(), ..Ask::default() };
     let answer = match session.connection.query_whole(&ask) {
@@ -208,7 +210,7 @@ fn write(session: &mut Session, line: &str) -> Result {
     session.interrupt.clear();
     if let Err(failure) = session.connection.write(&to, insert.line.as_bytes()) {
         match &failure {
-            // A script sees the answer's body, as it is used to; a person its words.
+            // Scripts get the raw response body, as with `influx`. Interactive users get the message.
             Failure::Refused { body, .. } if !session.is_interactive => {
                 session.say(&format!("ERR: {body}"))?
             }
@@ -254,7 +256,8 @@ fn settings(session: &Session) -> Result {
         None => target.address.url(),
     };
     let text = format!(
-        "Setting\tValue\n--------\t--------\nURL\t{place}\nUsername\t{}\nDatabase\t{}\nRetentionPolicy\t{}\nPretty\t{}\n\
+        "Setting\tValue\n--------\t--------\nURL\t{place}\nUsername\t{}\nDatabase\t{}\n\
+         RetentionPolicy\t{}\nPretty\t{}\n\
          Format\t{}\nWrite Consistency\t{}\nChunked\t{}\nChunk Size\t{}\n\n",
         target.username,
         settings.database,

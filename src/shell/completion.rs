@@ -1,4 +1,4 @@
-//! What may stand at the cursor: decided from the words before it, filled with the catalog's names.
+//! Tab completion. The tokens around the cursor determine which keywords and schema names to offer.
 
 use std::ops::Range;
 
@@ -8,10 +8,10 @@ use super::words::{BACKSLASH, WORDS};
 use crate::influxql::quote_ident;
 use crate::influxql::spans::{SpanKind, keywords, spans};
 
-/// Offered at once; whoever wants others types a letter more.
+/// Maximum number of candidates to offer. The user can type more characters to narrow the list.
 const CANDIDATES_MAX: usize = 200;
 
-/// Functions with what they are.
+/// Function names and `fill()` options, each with the category that the menu shows.
 const FUNCTIONS: &[(&str, &str)] = &[
     ("count", "aggregate"),
     ("distinct", "aggregate"),
@@ -74,7 +74,7 @@ const FUNCTIONS: &[(&str, &str)] = &[
     ("linear", "fill"),
 ];
 
-/// Statements, and what follows their first words.
+/// Keywords that start a statement.
 const STATEMENTS: [&str; 13] = [
     "SELECT", "SHOW", "CREATE", "DROP", "DELETE", "ALTER", "EXPLAIN", "GRANT", "REVOKE", "SET", "KILL",
     "INSERT", "USE",
@@ -118,21 +118,21 @@ const AFTER_SOURCE: [&str; 9] =
 const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "ns"];
 const CONSISTENCIES: [&str; 4] = ["any", "one", "quorum", "all"];
 
-/// What may be written, and what it is.
+/// A completion and the description that the menu shows next to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     pub text: String,
     pub kind: String,
 }
 
-/// What may stand in `range` of the line.
+/// The candidates that can replace `range` of the line.
 #[derive(Debug, PartialEq)]
 pub struct Completion {
     pub range: Range<usize>,
     pub candidates: Vec<Candidate>,
 }
 
-/// A piece of the statement that has a meaning.
+/// A token other than whitespace or a comment.
 struct Piece {
     text: String,
     kind: SpanKind,
@@ -144,7 +144,7 @@ impl Piece {
         self.text.eq_ignore_ascii_case(word)
     }
 
-    /// The name it stands for.
+    /// Returns the identifier without quotes and escapes.
     fn name(&self) -> String {
         match self.kind {
             SpanKind::QuotedName => {
@@ -182,11 +182,11 @@ pub fn complete(line: &str, cursor: usize, catalog: &Catalog) -> Completion {
     Completion { candidates: matching(prefix, place.candidates()), range }
 }
 
-/// A piece that further letters may belong to.
+/// Returns whether typing more characters could extend the token.
 fn is_unfinished(piece: &Piece) -> bool {
     match piece.kind {
         SpanKind::Name | SpanKind::Keyword => true,
-        // A quote that is not closed.
+        // An unterminated quote.
         SpanKind::Bad => piece.text.starts_with(['\'', '"']),
         _ => false,
     }
@@ -208,7 +208,7 @@ fn pieces(text: &str, offset: usize) -> Vec<Piece> {
         .collect()
 }
 
-/// Lines of the shell's words that have arguments.
+/// Returns whether the cursor is in the arguments of a shell command that supports completion.
 fn is_word_line(before: &str) -> bool {
     let first = before.split_whitespace().next().unwrap_or_default().to_lowercase();
     let has_arguments = before.trim_start().contains(char::is_whitespace);
@@ -247,7 +247,7 @@ fn complete_word(before: &str, catalog: &Catalog) -> Completion {
         Some("\\d" | "\\dt") => measurements(),
         Some("\\drp") => names(catalog, List::Databases, "database"),
         Some("\\chart" | "\\watch") => {
-            // A query follows, after the number of seconds if there is one.
+            // Skip the command and the optional interval, then complete the rest as a query.
             let rest =
                 before.trim_start().trim_start_matches(|char: char| !char.is_whitespace()).trim_start();
             let skip = before.len() - rest.len();
@@ -270,11 +270,11 @@ fn complete_word(before: &str, catalog: &Catalog) -> Completion {
     Completion { range: start..before.len(), candidates: matching(prefix, candidates) }
 }
 
-/// The cursor's place in a statement.
+/// The statement that contains the cursor.
 struct Place<'a> {
-    /// Before the cursor, without the word at it.
+    /// The tokens before the cursor, excluding the one being completed.
     known: &'a [Piece],
-    /// Before and behind.
+    /// All tokens, both before and after the cursor.
     whole: &'a [Piece],
     catalog: &'a Catalog,
 }
@@ -327,7 +327,7 @@ impl Place<'_> {
         }
     }
 
-    /// The last keyword that begins a clause.
+    /// Returns the keyword of the clause that contains the cursor.
     fn clause(&self) -> String {
         let begins =
             ["SELECT", "FROM", "INTO", "WHERE", "BY", "KEY", "LIMIT", "OFFSET", "SLIMIT", "SOFFSET", "ORDER"];
@@ -349,7 +349,7 @@ impl Place<'_> {
         all
     }
 
-    /// After `db.` a retention policy, after `db.rp.` or `rp.` a measurement.
+    /// Offers retention policies after `db.`, and measurements after `db.rp.` or `rp.`.
     fn after_dot(&self) -> Vec<Candidate> {
         let parts: Vec<&Piece> = self
             .known
@@ -377,19 +377,20 @@ impl Place<'_> {
         }
     }
 
-    /// The database the statement reads: that of `ON`, of a source, or of the session.
+    /// Returns the database of the `ON` clause, or else of the first source, or else of the session.
     fn database(&self) -> String {
         let named = self.whole.windows(2).find(|pair| pair[0].is("ON") && pair[1].is_name());
         named.map_or_else(|| self.source().0, |pair| pair[1].name())
     }
 
-    /// Database and measurement of the first source; an empty measurement if there is none yet.
+    /// Returns the database and measurement of the first source. The measurement is empty if the statement
+    /// has no source yet.
     fn source(&self) -> (String, String) {
         let after =
             self.whole.iter().position(|piece| piece.is("FROM")).map_or(self.whole.len(), |at| at + 1);
         let path: Vec<&Piece> =
             self.whole[after..].iter().take_while(|piece| piece.is_name() || piece.is(".")).collect();
-        // Two names in a row: the second belongs to what follows.
+        // Two names without a dot between them end the source.
         let mut segments: Vec<String> = Vec::new();
         let mut was_name = false;
         for piece in path {
@@ -459,7 +460,7 @@ impl Place<'_> {
         all
     }
 
-    /// After `tag =` in a condition.
+    /// Offers tag values if the cursor follows `tag =` in a `WHERE` clause.
     fn tag_values(&self, last: &Piece) -> Option<Vec<Candidate>> {
         let is_comparison = ["=", "!=", "<>"].iter().any(|operator| last.is(operator));
         let name = self.known.len().checked_sub(2).map(|at| &self.known[at])?;
@@ -501,7 +502,8 @@ fn functions(wanted: impl Fn(&str) -> bool) -> Vec<Candidate> {
         .collect()
 }
 
-/// Those that begin with the prefix, then those that contain it; keywords in the letters' case the user types.
+/// Returns the candidates that start with `prefix`, followed by the non-keywords that contain it. Keywords
+/// are lowercased if the prefix starts with a lowercase letter.
 fn matching(prefix: &str, all: Vec<Candidate>) -> Vec<Candidate> {
     let wanted = prefix.trim_start_matches(['"', '\'']).to_lowercase();
     let is_lower = prefix.starts_with(|first: char| first.is_lowercase());
@@ -545,7 +547,7 @@ mod tests {
         catalog
     }
 
-    /// `|` is the cursor.
+    /// Checks the leading candidates for `line`, in which `|` marks the cursor.
     fn check(line: &str, want: &[&str]) {
         let cursor = line.find('|').unwrap();
         let completion = complete(&line.replace('|', ""), cursor, &catalog());

@@ -1,5 +1,5 @@
-//! The server as the shell speaks to it: ping, query, write. One [`Connection`] per `connect`; cheap to clone, clones
-//! share their sockets.
+//! The shell's blocking HTTP client for ping, query and write requests. A [`Connection`] is cheap to clone,
+//! and clones share a socket pool.
 
 use std::io::{BufReader, Read};
 use std::path::PathBuf;
@@ -20,25 +20,26 @@ use super::answer::Answer;
 use super::interrupt::Interrupt;
 use super::socket::{SocketConnector, Waiting};
 
-/// Of an error body that is no JSON, what is shown.
+/// Maximum number of bytes to read from an error response.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 
-/// Where Linux distributions keep the certificates they trust.
+/// Locations of the CA bundle on common Linux distributions.
 const CERTIFICATE_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// How a server is reached.
+/// The HTTP address of a server.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Address {
     pub ssl: bool,
     pub host: String,
     pub port: u32,
-    /// Without slashes at its ends; empty for none.
+    /// Has no leading or trailing slash. Empty if there is no prefix.
     pub path_prefix: String,
 }
 
 impl Address {
-    /// Reads `host`, `host:port`, `[v6]:port`, each with or without `http://` or `https://` before and a path behind.
+    /// Parses `host`, `host:port` or `[v6]:port`, with an optional `http://` or `https://` scheme and an
+    /// optional path.
     pub fn parse(text: &str, ssl: bool) -> Result<Self, String> {
         let (ssl, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
@@ -61,7 +62,7 @@ impl Address {
         Ok(Self { ssl, host: host.to_owned(), port, path_prefix: path.trim_matches('/').to_owned() })
     }
 
-    /// The address as a URL, without a slash at its end.
+    /// Returns the address as a URL without a trailing slash.
     pub fn url(&self) -> String {
         let scheme = if self.ssl { "https" } else { "http" };
         let host = match self.host.contains(':') {
@@ -86,7 +87,7 @@ pub fn refuse_password(address: &str) -> Result<(), String> {
     }
 }
 
-/// Everything a connection is made of.
+/// The address, TLS options and credentials of a connection.
 #[derive(Debug, Clone)]
 pub struct Target {
     pub address: Address,
@@ -96,14 +97,14 @@ pub struct Target {
     pub password: String,
 }
 
-/// Why a request has no answer.
+/// The reason why a request failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// Ctrl-C.
+    /// The user pressed Ctrl-C.
     Interrupted,
-    /// The server was not reached, or the connection broke.
+    /// The server was unreachable, the connection was lost, or the response was malformed.
     Unreachable(String),
-    /// The server refused, with its status and words; `body` is the answer as it came.
+    /// The server returned an error status. `body` is the raw response body.
     Refused { status: u16, message: String, body: String, retry_after: Option<Duration> },
 }
 
@@ -116,13 +117,13 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// A query with what goes with it.
+/// A query and its request parameters.
 #[derive(Debug, Clone, Default)]
 pub struct Ask {
     pub text: String,
     pub database: String,
     pub retention_policy: String,
-    /// `ns` and so on; empty for RFC 3339.
+    /// The timestamp precision, such as `ns`. Empty selects RFC 3339.
     pub epoch: String,
     pub chunked: bool,
     pub chunk_size: u64,
@@ -130,12 +131,12 @@ pub struct Ask {
     pub limit: Option<Duration>,
 }
 
-/// Where lines are written.
+/// The destination and parameters of a write request.
 #[derive(Debug, Clone, Default)]
 pub struct WriteTo {
     pub database: String,
     pub retention_policy: String,
-    /// Empty: nanoseconds.
+    /// Empty means nanoseconds.
     pub precision: String,
     pub consistency: String,
 }
@@ -175,21 +176,21 @@ impl Connection {
         &self.target
     }
 
-    /// A further connection to the same server for another user.
+    /// Returns a connection to the same server with different credentials.
     pub fn with_user(&self, username: &str, password: &str) -> Self {
         let target =
             Target { username: username.to_owned(), password: password.to_owned(), ..(*self.target).clone() };
         Self { target: Arc::new(target), ..self.clone() }
     }
 
-    /// The server's version; `None` if it names none.
+    /// Pings the server and returns its version, if it reports one.
     pub fn ping(&self) -> Result<Option<String>, Failure> {
         let response = self.send("GET", "ping", &[], None, None)?;
         let version = response.headers().get("x-influxdb-version");
         Ok(version.and_then(|value| value.to_str().ok()).map(str::to_owned))
     }
 
-    /// Sends a query; its answer comes in parts.
+    /// Sends a query and returns an iterator over the response chunks.
     pub fn query(&self, ask: &Ask) -> Result<Answers, Failure> {
         let chunk_size = ask.chunk_size.to_string();
         let node = ask.node.to_string();
@@ -204,7 +205,7 @@ impl Connection {
         add(ask.chunked, "chunked", "true");
         add(ask.chunked && ask.chunk_size > 0, "chunk_size", &chunk_size);
         add(ask.node > 0, "node_id", &node);
-        // The text goes in the body: it may be longer than an address may be.
+        // Send the query in the body, because it may exceed the URL length limit.
         let body = format!("q={}", encoded(&ask.text));
         let response = self.send(
             "POST",
@@ -216,7 +217,7 @@ impl Connection {
         Ok(Answers::new(response, ask.chunked, self.waiting.interrupt.clone()))
     }
 
-    /// A query whose whole answer is small.
+    /// Sends a query and buffers the entire response. Use it only for small results.
     pub fn query_whole(&self, ask: &Ask) -> Result<Answer, Failure> {
         let mut whole = Answer::default();
         for answer in self.query(ask)? {
@@ -233,7 +234,7 @@ impl Connection {
             ("rp", to.retention_policy.as_str()),
             ("precision", to.precision.as_str()),
             ("consistency", to.consistency.as_str()),
-            // As exports write them; InfluxDB does not know the parameter.
+            // Exports contain unsigned integers. InfluxDB ignores this parameter.
             ("unsigned", "true"),
         ];
         let response =
@@ -251,7 +252,7 @@ impl Connection {
         Err(Failure::Refused { status, message: error_in(&body), body, retry_after })
     }
 
-    /// Sends bytes, and answers with those that come back.
+    /// Sends a binary request and returns the response body. Any status other than 200 is an error.
     pub fn exchange(
         &self,
         method: &str,
@@ -280,7 +281,7 @@ impl Connection {
         limit: Option<Duration>,
     ) -> Result<Response<ureq::Body>, Failure> {
         let mut url = match &self.target.unix {
-            // The address is not looked up for a Unix socket, but it must be one.
+            // A Unix socket ignores the host, but the URL still needs a valid one.
             Some(_) => format!("http://127.0.0.1/{path}"),
             None => format!("{}/{path}", self.target.address.url()),
         };
@@ -321,7 +322,8 @@ impl Connection {
     }
 }
 
-/// The documents of an answer, as they arrive. Dropping it early closes the connection, and the server ends the query.
+/// Yields the JSON documents of a response as they arrive. Dropping it early closes the connection, which
+/// makes the server cancel the query.
 pub struct Answers {
     status: u16,
     documents: Documents,
@@ -377,10 +379,10 @@ impl Iterator for Answers {
             Some(Err(error)) => {
                 self.is_over = true;
                 Some(Err(match error.io_error_kind() {
-                    // Whatever the layers between make of it.
+                    // Check the flag, because intermediate layers may have changed the error kind.
                     _ if self.interrupt.is_set() => Failure::Interrupted,
-                    Some(_) => Failure::Unreachable(format!("the connection broke: {error}")),
-                    None => Failure::Unreachable(format!("unreadable answer: {error}")),
+                    Some(_) => Failure::Unreachable(format!("connection lost: {error}")),
+                    None => Failure::Unreachable(format!("invalid response from server: {error}")),
                 }))
             }
             None => {
@@ -399,14 +401,14 @@ impl Iterator for Answers {
     }
 }
 
-/// The body of a refusal.
+/// Reads the body of an error response, up to [`ERROR_BYTES_MAX`].
 fn text_of(response: Response<ureq::Body>) -> String {
     let mut bytes = Vec::new();
     let _ = response.into_body().into_reader().take(ERROR_BYTES_MAX).read_to_end(&mut bytes);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// What it says: its `error`, or all of it.
+/// Returns the `error` field of a JSON body, or else the entire body.
 fn error_in(text: &str) -> String {
     match serde_json::from_str::<Answer>(text) {
         Ok(Answer { error: Some(error), .. }) => error,
@@ -414,7 +416,7 @@ fn error_in(text: &str) -> String {
     }
 }
 
-/// The certificates the machine trusts.
+/// Loads the CA certificates from `SSL_CERT_FILE` or the system bundle.
 fn trusted_certificates() -> Vec<Certificate<'static>> {
     let named = std::env::var("SSL_CERT_FILE").ok();
     for path in named.iter().map(String::as_str).chain(CERTIFICATE_FILES) {
@@ -430,7 +432,7 @@ fn trusted_certificates() -> Vec<Certificate<'static>> {
     Vec::new()
 }
 
-/// Percent-encoded, as a parameter.
+/// Percent-encodes a query parameter.
 pub fn encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + text.len() / 8);
     for byte in text.bytes() {
@@ -464,12 +466,13 @@ mod tests {
         assert!(Address::parse("h:x", false).is_err());
     }
 
-    /// A server that answers one request with this text and then waits for the client to close.
+    /// Starts a mock server that sends a fixed response to one request and waits for the client to
+    /// disconnect. Its thread returns the request.
     fn server(answer: &'static str) -> (Connection, std::thread::JoinHandle<String>) {
         server_with(answer, Waiting::default(), || ())
     }
 
-    /// The same, which does something else when it has answered.
+    /// Starts a mock server like [`server`] that calls `after_response` once it has responded.
     fn server_with(
         answer: &'static str,
         waiting: Waiting,
@@ -484,7 +487,7 @@ mod tests {
             let count = stream.read(&mut asked).unwrap();
             stream.write_all(answer.as_bytes()).unwrap();
             then();
-            // The end comes when the client closes; it may have sent a body before.
+            // Drain any request body until the client disconnects.
             while stream.read(&mut [0; 4096]).is_ok_and(|count| count > 0) {}
             String::from_utf8_lossy(&asked[..count]).into_owned()
         });

@@ -1,4 +1,4 @@
-//! The line editor at a terminal: prompt, keys, completion menu, history, and when a line is whole.
+//! The interactive line editor: prompt, key bindings, completion menu, history and multiline input.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -20,12 +20,12 @@ use super::words;
 
 const MENU: &str = "names";
 
-/// What a person did at the prompt.
+/// The result of reading from the prompt.
 pub enum Typed {
     Line(String),
-    /// Ctrl-C: what was typed is dropped.
+    /// The user discarded the line with Ctrl-C.
     Dropped,
-    /// Ctrl-D.
+    /// The user pressed Ctrl-D.
     End,
 }
 
@@ -78,7 +78,7 @@ impl Editor {
     }
 }
 
-/// One question on one line, remembered nowhere.
+/// Prompts for one line without saving it to the history. Returns `None` if the user cancels.
 pub fn ask(question: &str) -> std::io::Result<Option<String>> {
     let forgetful: Box<dyn History> = Box::new(FileBackedHistory::default());
     let mut line = Reedline::create().with_history(forgetful);
@@ -88,7 +88,7 @@ pub fn ask(question: &str) -> std::io::Result<Option<String>> {
     }
 }
 
-/// A line that is not shown while it is typed; `None` if the person changes their mind.
+/// Prompts for one line without echoing it. Returns `None` if the user cancels.
 pub fn ask_secret(question: &str) -> std::io::Result<Option<String>> {
     use crossterm::event::{Event, KeyEventKind, read};
     use std::io::Write;
@@ -119,7 +119,6 @@ pub fn ask_secret(question: &str) -> std::io::Result<Option<String>> {
     typed
 }
 
-/// The prompt's pieces.
 struct Marks {
     left: String,
 }
@@ -144,9 +143,9 @@ impl Prompt for Marks {
     fn render_prompt_history_search_indicator(&self, search: PromptHistorySearch) -> Cow<'_, str> {
         let failed = match search.status {
             PromptHistorySearchStatus::Passing => "",
-            PromptHistorySearchStatus::Failing => "nothing ",
+            PromptHistorySearchStatus::Failing => "failing ",
         };
-        Cow::Owned(format!("({failed}found for '{}') ", search.term))
+        Cow::Owned(format!("({failed}reverse-search '{}') ", search.term))
     }
 
     fn get_prompt_color(&self) -> reedline::Color {
@@ -154,7 +153,7 @@ impl Prompt for Marks {
     }
 }
 
-/// Enter runs what is whole, and an empty line runs whatever there is.
+/// Decides whether Enter submits the input or starts a new line. An empty line always submits.
 struct Wholeness;
 
 impl Validator for Wholeness {
@@ -179,7 +178,7 @@ impl Completer for Names {
             .candidates
             .into_iter()
             .map(|candidate| Suggestion {
-                // After a name a bracket, a comma or a dot may follow as well as a blank.
+                // Add no space after a name, because a parenthesis, comma or dot may follow it.
                 append_whitespace: candidate.kind == "keyword",
                 value: candidate.text,
                 description: (!candidate.kind.is_empty()).then_some(candidate.kind),

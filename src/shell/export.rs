@@ -1,5 +1,5 @@
-//! `-export`: everything, or one database, as a file that `-import` takes here and in `influx`: statements that make databases and
-//! retention policies, then line protocol.
+//! Implements `-export`, which writes one or all databases in the format that `-import` and `influx -import`
+//! read: DDL statements for the databases and retention policies, followed by line protocol.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -19,10 +19,10 @@ use crate::influxql::quote_ident;
 
 type Result<T = ()> = std::result::Result<T, String>;
 
-/// Rows of an answer's piece.
+/// Number of rows to request per response chunk.
 const CHUNK_ROWS: u64 = 10_000;
 
-/// Writes to the file that the flags name, or to standard output.
+/// Exports to the file given by `-path`, or to standard output.
 pub fn run(session: &Session, flags: &Flags) -> Result {
     let told = |error: io::Error| format!("{}: {error}", flags.path);
     // A wrong password or database name must not truncate a file that is written in place.
@@ -49,7 +49,7 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     file.commit().map_err(told)
 }
 
-/// A policy with its database; the statements that make both come first.
+/// Identifies a retention policy to export.
 struct Place {
     database: String,
     policy: String,
@@ -82,7 +82,8 @@ fn export_statements(connection: &Connection, database: &str, out: &mut dyn Writ
     Ok(places)
 }
 
-/// Makes a retention policy of a database that was just made. Durations as SHOW RETENTION POLICIES has them.
+/// Returns the statement that sets up a retention policy in a newly created database. Durations use the
+/// format of `SHOW RETENTION POLICIES`.
 pub fn policy_statement(
     database: &str,
     policy: &str,
@@ -91,7 +92,7 @@ pub fn policy_statement(
     group_lasts: &str,
     is_default: bool,
 ) -> String {
-    // A new database has one of this name already.
+    // A new database already has an `autogen` policy.
     let verb = if policy == "autogen" { "ALTER" } else { "CREATE" };
     format!(
         "{verb} RETENTION POLICY {} ON {} DURATION {} REPLICATION {copies} SHARD DURATION {group_lasts}{}",
@@ -102,12 +103,12 @@ pub fn policy_statement(
     )
 }
 
-/// What the lines that follow are of.
+/// Writes the headings that select the database and retention policy for the following lines.
 pub fn put_context(out: &mut dyn Write, database: &str, policy: &str) -> io::Result<()> {
     writeln!(out, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")
 }
 
-/// For ever has a word of its own.
+/// Converts a duration to InfluxQL, which spells an unlimited duration as `INF`.
 fn duration(text: &str) -> &str {
     if text == "0s" { "INF" } else { text }
 }
@@ -122,7 +123,8 @@ fn export_policy(connection: &Connection, place: &Place, out: &mut dyn Write) ->
             export_rows(connection, place, &source, schema_source, out)?;
             continue;
         }
-        // A question has one type for a field: these are asked for by group of shards, in which there is no other.
+        // A query returns one type per field. Query each shard group separately, because a field has only one
+        // type within a shard group.
         for time in group_times(connection, place)? {
             let within = format!("{source} WHERE {time}");
             let schema = |connection: &Connection, ask: &Ask| {
@@ -145,7 +147,7 @@ fn export_policy(connection: &Connection, place: &Place, out: &mut dyn Write) ->
     Ok(())
 }
 
-/// Writes all rows of a source, which may go on with a condition.
+/// Writes all rows of `source`, which may include a `WHERE` clause.
 fn export_rows(
     connection: &Connection,
     place: &Place,
@@ -175,7 +177,7 @@ fn export_rows(
     lines.finish(out).map_err(told)
 }
 
-/// Fields of a measurement that have several types, each in groups of shards of its own.
+/// Returns the fields of a measurement whose type differs between shard groups.
 fn changing_fields(connection: &Connection, place: &Place, measurement: &str) -> Result<Vec<String>> {
     let (database, policy) = (quote_ident(&place.database), quote_ident(&place.policy));
     let from = quote_ident(measurement);
@@ -186,10 +188,10 @@ fn changing_fields(connection: &Connection, place: &Place, measurement: &str) ->
     Ok(several.map(|same| same[0].clone()).collect())
 }
 
-/// Conditions, one for each group of shards of a policy.
+/// Returns a time condition for each shard group of a retention policy.
 fn group_times(connection: &Connection, place: &Place) -> Result<Vec<String>> {
     let groups = rows(connection, "SHOW SHARD GROUPS").map_err(|error| {
-        format!("a field has several types, which only an administrator can export: {error}")
+        format!("exporting a field that has more than one type requires admin privileges: {error}")
     })?;
     let text = |row: &[Value], at: usize| row.get(at).map(plain).unwrap_or_default();
     let rows = groups.iter().flat_map(|series| &series.values);
@@ -197,7 +199,8 @@ fn group_times(connection: &Connection, place: &Place) -> Result<Vec<String>> {
     Ok(of_policy.map(|row| format!("time >= '{}' AND time < '{}'", text(row, 3), text(row, 4))).collect())
 }
 
-/// The letter after numbers of a field there: a plan names its type.
+/// Returns the line protocol suffix (`i` or `u`) of a field in `source`, if it is an integer. The type comes
+/// from the query plan.
 fn letter_within(connection: &Connection, field: &str, source: &str) -> Option<char> {
     let plan = rows(connection, &format!("EXPLAIN SELECT {} FROM {source}", quote_ident(field))).ok()?;
     let lines = column(&plan, 0);

@@ -1,5 +1,5 @@
-//! The destination of an export. A regular file is written under a temporary name in the same directory, synced
-//! and renamed, so an export that fails leaves the previous one intact.
+//! The destination of an export. A regular file is written under a temporary name in the same directory,
+//! synced and renamed, so an export that fails leaves the previous one intact.
 //!
 //! Devices, pipes and open descriptors such as `/dev/stdout` are written in place, and so is a file in a
 //! directory where the user cannot create another.
@@ -21,12 +21,12 @@ pub enum ExportFile {
     Staged(Staged),
 }
 
-/// A temporary file that is to replace `target`.
+/// A temporary file that will replace `target`.
 pub struct Staged {
     file: File,
     path: PathBuf,
     target: PathBuf,
-    /// The file is complete, and must not be removed.
+    /// True if the file must not be removed on drop.
     is_kept: bool,
 }
 
@@ -35,7 +35,7 @@ impl ExportFile {
         Self::InPlace(Box::new(io::stdout().lock()))
     }
 
-    /// Fails if `path` is a file that is not an earlier export, or that the user may not write.
+    /// Starts an export to `path`. Fails if the file exists and is not an earlier export, or is not writable.
     pub fn create(path: &Path) -> io::Result<Self> {
         let in_place = || OutputKind::Export.create(path).map(|file| Self::InPlace(Box::new(file)));
         let Some(target) = regular_file(path)? else { return in_place() };
@@ -57,7 +57,7 @@ impl ExportFile {
         Ok(Self::Staged(Staged { file, path, target, is_kept: false }))
     }
 
-    /// Puts the export in place. A regular file is durable when this returns.
+    /// Moves the export to its destination. A regular file is durable when this returns.
     pub fn commit(mut self) -> io::Result<()> {
         self.flush()?;
         let Self::Staged(staged) = &mut self else { return Ok(()) };
@@ -75,8 +75,8 @@ impl ExportFile {
         staged.sync_directory()
     }
 
-    /// As [`commit`](Self::commit), for an export that lacks data. If it would replace an earlier export, it
-    /// keeps its temporary name, which is returned.
+    /// Commits an export that is missing data. If it would replace an earlier export, it stays at its
+    /// temporary path, which is returned.
     pub fn commit_incomplete(mut self) -> io::Result<Option<PathBuf>> {
         match &mut self {
             Self::Staged(staged) if fs::metadata(&staged.target).is_ok_and(|target| target.len() > 0) => {
@@ -107,7 +107,8 @@ impl Write for ExportFile {
 }
 
 impl Staged {
-    /// Overwrites the target in place. If that fails, the temporary file is the only export left, and stays.
+    /// Overwrites the target in place. If that fails, the temporary file is retained, because it is the only
+    /// remaining export.
     fn copy_to_target(&mut self) -> io::Result<()> {
         self.file.rewind()?;
         let mut target = OutputKind::Export.create(&self.target)?;
@@ -146,7 +147,7 @@ fn regular_file(path: &Path) -> io::Result<Option<PathBuf>> {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(path)),
             Err(error) => return Err(error),
             Ok(metadata) if !metadata.is_symlink() => return Ok(metadata.is_file().then_some(path)),
-            // The link stands for an open descriptor, whose holder would not see a new file.
+            // The link refers to an open descriptor, and its holder would not see a new file.
             Ok(_) if fs::canonicalize(directory)?.starts_with("/proc") => break,
             Ok(_) => path = directory.join(fs::read_link(&path)?),
         }

@@ -1,4 +1,4 @@
-//! Colours for what is typed.
+//! Syntax highlighting for the line editor.
 
 use nu_ansi_term::{Color, Style};
 use reedline::{Highlighter, StyledText};
@@ -15,7 +15,7 @@ impl Highlighter for Colours {
         if end > 0 {
             text.push((Style::new().fg(Color::Purple).bold(), line[..end].to_owned()));
         }
-        // What follows a word is no InfluxQL, but for those that take a query; colours do no harm there.
+        // Most command arguments are not InfluxQL, but highlighting them as InfluxQL is harmless.
         for span in spans(&line[end..]) {
             let piece = &line[end..][span.range.clone()];
             let is_call = span.kind == SpanKind::Name && line[end + span.range.end..].starts_with('(');
@@ -25,7 +25,7 @@ impl Highlighter for Colours {
     }
 }
 
-/// Where the shell's own word at the beginning ends; 0 if there is none.
+/// Returns the end offset of the leading shell command, or 0 if there is none.
 fn word_end(line: &str) -> usize {
     if !words::is_word(line) {
         return 0;

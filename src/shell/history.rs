@@ -1,4 +1,4 @@
-//! What was typed, kept in a file: passwords are taken out before anything is remembered.
+//! Persistent command history. Passwords are redacted before a line is stored.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -11,10 +11,10 @@ use reedline::{
 
 use crate::influxql::redact_passwords;
 
-/// Lines kept.
+/// Maximum number of history entries.
 const LINES_MAX: usize = 10_000;
 
-/// `TIDEMARK_HISTORY`, or a file in the home folder; `None`: nothing is kept.
+/// Returns `TIDEMARK_HISTORY` or `~/.tidemark_history`, or `None` if history should not be saved.
 pub fn path() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os("TIDEMARK_HISTORY") {
         return (!named.is_empty()).then(|| PathBuf::from(named));
@@ -24,11 +24,11 @@ pub fn path() -> Option<PathBuf> {
         .map(|home| Path::new(&home).join(".tidemark_history"))
 }
 
-/// A history in this file, or in memory.
+/// Opens the history file. Falls back to in-memory history if there is no path or it cannot be opened.
 pub fn open(path: Option<&Path>) -> Box<dyn History> {
     let inner = path.and_then(|path| {
         let file = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path).ok()?;
-        // The path may be a device such as /dev/null, whose mode must stay.
+        // The path may be a device such as /dev/null, whose mode must not change.
         if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
             let _ = file.set_permissions(Permissions::from_mode(0o600));
         }
@@ -37,13 +37,13 @@ pub fn open(path: Option<&Path>) -> Box<dyn History> {
     Box::new(Discreet(inner.unwrap_or_default()))
 }
 
-/// All lines, oldest first.
+/// Returns all entries, oldest first.
 pub fn lines(history: &dyn History) -> Vec<String> {
     let all = history.search(SearchQuery::everything(SearchDirection::Forward, None)).unwrap_or_default();
     all.into_iter().map(|item| item.command_line).collect()
 }
 
-/// The line as it may be remembered; `None`: not at all.
+/// Returns the line with passwords redacted, or `None` if it must not be stored at all.
 fn memorable(line: &str) -> Option<String> {
     let first = line.split_whitespace().next().unwrap_or_default();
     let is_secret = first.eq_ignore_ascii_case("auth");
@@ -58,7 +58,7 @@ impl History for Discreet {
             Some(line) => {
                 item.command_line = line;
                 let saved = self.0.save(item)?;
-                // A shell that is killed keeps its lines.
+                // Sync now, so that the history survives if the shell is killed.
                 let _ = self.0.sync();
                 Ok(saved)
             }

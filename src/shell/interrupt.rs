@@ -1,4 +1,4 @@
-//! Ctrl-C while something runs: a flag that whoever waits looks at. One per process.
+//! A process-wide Ctrl-C flag that blocking operations poll.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// From here on SIGINT sets the flag instead of ending the process.
+    /// Installs a SIGINT handler that sets the flag instead of terminating the process.
     pub fn listen(&self) -> std::io::Result<()> {
         signal_hook::flag::register(signal_hook::consts::SIGINT, self.0.clone()).map(|_| ())
     }

@@ -1,9 +1,10 @@
-//! The interactive client, `tidemark`: what InfluxDB's `influx` does, with the same flags, words and texts, and what
-//! people like in `psql`, `pgcli` and `clickhouse-client`.
+//! The `tidemark` command-line client. It has the flags, commands and output of InfluxDB's `influx`, plus
+//! features from `psql`, `pgcli` and `clickhouse-client`.
 //!
-//! [`run`] is the whole program: flags → [`session`] (connects) → an import, a script, or the prompt. A line goes
-//! through [`commands`] (words of `influx`), [`backslash`] (words of `psql`) or [`query`] (InfluxQL), and an answer
-//! through [`format`] to [`output`]. It is a client: it blocks, and knows nothing of cores, engine and meta.
+//! [`run`] parses the flags, connects a [`session`], and starts an import, an export, a script or the prompt.
+//! Input goes to [`commands`] (`influx` commands), [`backslash`] (`psql`-style commands) or [`query`]
+//! (InfluxQL). Results pass through [`format`] to [`output`]. The shell uses blocking I/O and does not depend
+//! on server internals.
 
 pub mod answer;
 mod backslash;
@@ -41,7 +42,7 @@ use editor::{Editor, Typed};
 use flags::{Flags, Refusal, USAGE};
 use session::{Session, Stop};
 
-/// Runs the shell with these arguments (without the program's name).
+/// Runs the shell. `arguments` excludes the program name.
 pub fn run(arguments: &[String]) -> ExitCode {
     let flags = match Flags::parse(arguments) {
         Ok(flags) => flags,
@@ -78,14 +79,14 @@ pub fn run(arguments: &[String]) -> ExitCode {
     }
 }
 
-/// What `-version` says; the fourth word is what scripts look for.
+/// Returns the output of `-version`. Scripts expect the InfluxDB version as the fourth word.
 fn version() -> String {
     format!("InfluxDB shell version: {} (Tidemark {})", crate::INFLUXDB_VERSION, env!("CARGO_PKG_VERSION"))
 }
 
 fn print(text: &str) {
     use io::Write;
-    // A pipe nobody reads is no reason to complain.
+    // Ignore errors such as a closed pipe.
     let _ = io::stdout().write_all(text.as_bytes());
 }
 
@@ -162,7 +163,7 @@ fn interact(session: &mut Session) -> session::Result {
         session.history = editor.history();
         for part in statement::script_parts(&line, words::is_word) {
             match commands::run(session, &part) {
-                // It has been told.
+                // The error has already been printed.
                 Ok(()) | Err(Stop::Statement(_)) => {}
                 stop => return stop,
             }

@@ -1,6 +1,7 @@
-//! Names as `use` and `insert into` read them, which is as `influx` does.
+//! Parses the arguments of `use` and `insert into` the way `influx` does.
 
-/// `db`, `db.rp`, either in double quotes. `None`: more than two parts.
+/// Parses `db` or `db.rp`, where either name may be double-quoted. Returns `None` if there are more than two
+/// parts.
 pub fn database_and_policy(text: &str) -> Option<(String, String)> {
     let (mut parts, mut is_quoted) = (vec![String::new()], false);
     for char in text.trim().chars() {
@@ -19,7 +20,7 @@ pub fn database_and_policy(text: &str) -> Option<(String, String)> {
     parts.next().is_none().then_some(names)
 }
 
-/// What `insert` says: where to, and the line itself.
+/// A parsed `insert` command: an optional destination and the line protocol to write.
 #[derive(Debug, PartialEq)]
 pub struct Insert<'a> {
     pub database: Option<String>,
@@ -27,8 +28,8 @@ pub struct Insert<'a> {
     pub line: &'a str,
 }
 
-/// Reads `insert [into [db.]rp] line`. `insert into m v=1` with a name that is followed by a comma or nothing is a point
-/// of that measurement, as in `influx`.
+/// Parses `insert [into [db.]rp] line`. As in `influx`, the name after `into` is a retention policy only if a
+/// space follows it.
 pub fn insert(text: &str) -> Result<Insert<'_>, String> {
     let (word, rest) = identifier(text);
     if !word.eq_ignore_ascii_case("insert") {
@@ -51,7 +52,7 @@ pub fn insert(text: &str) -> Result<Insert<'_>, String> {
     Ok(Insert { database, retention_policy, line: rest })
 }
 
-/// The name at the beginning, plain or in double quotes, and the rest.
+/// Splits a leading identifier, bare or double-quoted, from the rest of the text.
 fn identifier(text: &str) -> (String, &str) {
     let start = text.trim_start_matches([' ', '\t', '\n']);
     if let Some(inner) = start.strip_prefix('"') {

@@ -1,4 +1,4 @@
-//! Where answers go: standard output, a file (`\o`), or a pager when they are longer than the screen.
+//! Sends results to standard output, to a file (`\o`), or to a pager if they do not fit on the screen.
 
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
@@ -7,11 +7,11 @@ use std::process::{Child, Command, Stdio};
 
 use super::output_file::OutputKind;
 
-/// What standard output is. One per process.
+/// The destination of query results.
 pub struct Output {
     file: Option<BufWriter<File>>,
     pub is_terminal: bool,
-    /// Long answers go through a pager; only at a terminal.
+    /// True if long results use a pager. Applies only to terminals.
     pub pager: bool,
 }
 
@@ -21,7 +21,7 @@ impl Output {
         Self { file: None, is_terminal, pager: is_terminal }
     }
 
-    /// Answers go to this file from here on; `None`: to standard output again.
+    /// Redirects results to a file, or back to standard output if `path` is `None`.
     pub fn redirect(&mut self, path: Option<&str>) -> io::Result<()> {
         if let Some(mut file) = self.file.take() {
             file.flush()?;
@@ -33,18 +33,18 @@ impl Output {
         Ok(())
     }
 
-    /// Answers are read by a person right now.
+    /// Returns whether results currently go to a terminal.
     pub fn is_watched(&self) -> bool {
         self.is_terminal && self.file.is_none()
     }
 
-    /// Columns and lines of the terminal.
+    /// Returns the terminal's columns and rows, or `None` if results do not go to a terminal.
     pub fn size(&self) -> Option<(usize, usize)> {
         let (columns, lines) = crossterm::terminal::size().ok().filter(|_| self.is_watched())?;
         Some((usize::from(columns.max(20)), usize::from(lines.max(5))))
     }
 
-    /// Begins an answer.
+    /// Returns a writer for one response.
     pub fn begin(&mut self, may_page: bool) -> Sheet<'_> {
         let lines = self.size().filter(|_| may_page && self.pager).map(|(_, lines)| lines);
         match &mut self.file {
@@ -57,10 +57,10 @@ impl Output {
     }
 }
 
-/// An answer being written.
+/// Writes one response, and starts a pager if the output exceeds the screen.
 pub enum Sheet<'a> {
     Plain(Box<dyn Write + 'a>),
-    /// Not yet known to be longer than the screen.
+    /// Buffers the output while it still fits on the screen.
     Held {
         text: Vec<u8>,
         lines_left: usize,
@@ -69,7 +69,7 @@ pub enum Sheet<'a> {
 }
 
 impl Sheet<'_> {
-    /// Writes what is held and waits for the pager, if there is one.
+    /// Writes any buffered output, and waits for the pager to exit if one was started.
     pub fn end(mut self) -> io::Result<()> {
         self.flush()?;
         if let Self::Held { text, .. } = &mut self {
@@ -121,7 +121,7 @@ impl Write for Sheet<'_> {
     }
 }
 
-/// `$PAGER`, or `less` with long lines cut rather than folded; `None` if it does not start.
+/// Starts `$PAGER`, or `less` without line wrapping. Returns `None` on failure.
 fn start_pager() -> Option<Child> {
     let pager = std::env::var("PAGER").ok().filter(|pager| !pager.trim().is_empty());
     let command = pager.unwrap_or_else(|| "less".to_owned());
@@ -133,7 +133,7 @@ fn start_pager() -> Option<Child> {
         .ok()
 }
 
-/// A pipe nobody reads any more is no failure: `tidemark … | head`.
+/// Returns whether the reader closed the pipe, as in `tidemark … | head`. This is not a failure.
 pub fn is_closed_pipe(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::BrokenPipe
 }

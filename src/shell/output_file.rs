@@ -11,7 +11,7 @@ use flate2::read::GzDecoder;
 /// Enough for the first lines of an export or a rejects file with names of the maximum length.
 const HEAD_BYTES: u64 = 4096;
 
-/// What a file is written for.
+/// The purpose of an output file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputKind {
     /// `-export` and `inspect export`.
@@ -23,7 +23,7 @@ pub enum OutputKind {
 }
 
 impl OutputKind {
-    /// Opens a file for writing from its start. Exports and rejects get mode 0600.
+    /// Opens and truncates a file. Export and rejects files get mode 0600.
     pub fn create(self, path: &Path) -> io::Result<File> {
         let file = self.append(path)?;
         if file.metadata()?.is_file() {
@@ -32,7 +32,7 @@ impl OutputKind {
         Ok(file)
     }
 
-    /// As [`create`](Self::create), but keeps earlier output.
+    /// Opens a file like [`create`](Self::create), but without truncating it.
     pub fn append(self, path: &Path) -> io::Result<File> {
         self.check(path)?;
         let mode = if self == Self::Results { 0o666 } else { 0o600 };
@@ -49,8 +49,8 @@ impl OutputKind {
         // Devices and pipes have no content to lose.
         let has_content = fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
         if has_content && !self.wrote(File::open(path)?)? {
-            let message =
-                "the file exists and is not earlier output of this command: remove it, or name another";
+            let message = "the file exists and is not earlier output of this command: remove it or choose \
+                 another path";
             return Err(io::Error::new(ErrorKind::AlreadyExists, message));
         }
         Ok(())

@@ -1,14 +1,14 @@
-//! A line that shows that something is going on, on standard error and only at a terminal.
+//! Progress indicators, drawn on standard error if it is a terminal.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Quicker than this nobody wants to be told.
+/// Queries that finish within this time show no progress indicator.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// A query under way. Cheap to clone.
+/// The spinner of a running query. Cheap to clone.
 #[derive(Clone)]
 pub struct QueryProgress(Arc<Mutex<State>>);
 
@@ -23,14 +23,14 @@ impl QueryProgress {
         Self(Arc::new(Mutex::new(State { started: Instant::now(), rows: 0, bar: None })))
     }
 
-    /// Rows that have arrived.
+    /// Adds to the count of rows received.
     pub fn add_rows(&self, rows: u64) {
         if let Ok(mut state) = self.0.lock() {
             state.rows += rows;
         }
     }
 
-    /// Draws the line anew, once it is time.
+    /// Redraws the spinner, unless the query has run for less than [`DISPLAY_DELAY`].
     pub fn turn(&self) {
         let Ok(mut state) = self.0.lock() else { return };
         if state.started.elapsed() < QUIET {
@@ -43,11 +43,11 @@ impl QueryProgress {
             bar
         });
         let so_far = if rows > 0 { format!(", {} rows", HumanCount(rows)) } else { String::new() };
-        bar.set_message(format!("{seconds:.1} s{so_far}  (Ctrl-C ends the query)"));
+        bar.set_message(format!("{seconds:.1} s{so_far}  (Ctrl-C to cancel)"));
         bar.tick();
     }
 
-    /// Takes the line away.
+    /// Erases the spinner.
     pub fn clear(&self) {
         if let Ok(mut state) = self.0.lock()
             && let Some(bar) = state.bar.take()
@@ -57,7 +57,7 @@ impl QueryProgress {
     }
 }
 
-/// An import of `total` bytes, if that is known.
+/// Creates the progress bar for an import of `total` bytes, or a spinner if the size is unknown.
 pub fn import_bar(total: Option<u64>) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr());
     bar.set_style(match total {
@@ -67,10 +67,10 @@ pub fn import_bar(total: Option<u64>) -> ProgressBar {
     bar
 }
 
-/// What an import bar says beside the bar.
+/// Formats the point count and rate for the import progress bar.
 pub fn import_message(points: u64, elapsed: Duration) -> String {
     let rate = points as f64 / elapsed.as_secs_f64().max(0.001);
-    format!("{} points, {} a second", HumanCount(points), HumanCount(rate as u64))
+    format!("{} points, {} points/s", HumanCount(points), HumanCount(rate as u64))
 }
 
 fn style(template: &str) -> ProgressStyle {

@@ -1,4 +1,4 @@
-//! A statement on its way: sent, its answer shown as it arrives, its error told, Ctrl-C obeyed.
+//! Runs InfluxQL: sends the query, prints results as they arrive, reports errors and handles Ctrl-C.
 
 use std::io::Write;
 use std::time::Instant;
@@ -13,16 +13,16 @@ use super::session::{Result, Session, Stop};
 use super::statement::{caret, qualified};
 use crate::influxql::{Parameters, Statement, parse_query, quote_ident};
 
-/// How an answer is shown.
+/// How to display a result.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum View {
-    /// As the settings say.
+    /// Use the session's format and chart settings.
     Settings,
     As(Format),
     Chart,
 }
 
-/// Runs a text of one or more statements.
+/// Runs one or more statements.
 pub fn run(session: &mut Session, text: &str, view: View) -> Result {
     let settings = &session.settings;
     let view = match view {
@@ -46,7 +46,7 @@ pub fn run(session: &mut Session, text: &str, view: View) -> Result {
         database: settings.database.clone(),
         retention_policy: settings.retention_policy.clone(),
         epoch: match view {
-            // Lines carry nanoseconds, and a chart computes with times.
+            // Line protocol and charts both need numeric nanosecond timestamps.
             View::As(Format::Line) | View::Chart => "ns".to_owned(),
             _ => settings.precision.clone(),
         },
@@ -72,7 +72,7 @@ pub fn run(session: &mut Session, text: &str, view: View) -> Result {
     Ok(())
 }
 
-/// At a terminal, what takes longer shows that it is at work.
+/// Starts a progress indicator if the session is interactive and prints to a terminal.
 fn start_progress(session: &Session) -> Option<QueryProgress> {
     if !session.is_interactive || !session.output.is_terminal {
         return None;
@@ -83,10 +83,10 @@ fn start_progress(session: &Session) -> Option<QueryProgress> {
     Some(progress)
 }
 
-/// How an answer ended.
+/// The outcome of a query.
 enum Outcome {
     Good,
-    /// The server's error within its answer, or no answer.
+    /// The request failed, or the response contained an error.
     Error(String),
 }
 
@@ -112,13 +112,13 @@ fn show(session: &mut Session, ask: &Ask, view: View, progress: Option<&QueryPro
     let ended = sheet.end();
     match written.and_then(|outcome| ended.map(|()| outcome)) {
         Ok(outcome) => Ok(outcome),
-        // Whoever read has seen enough: a pager that was left, at a prompt.
+        // The user quit the pager, which is not an error.
         Err(error) if is_closed_pipe(&error) && session.is_interactive => Ok(Outcome::Good),
         Err(error) => Err(Stop::Output(error)),
     }
 }
 
-/// Document by document from the server to the sheet.
+/// Streams response chunks through the formatter to `out`.
 fn pour(
     answers: Answers,
     formatter: &mut dyn Formatter,
@@ -133,7 +133,7 @@ fn pour(
                 if let Some(progress) = progress {
                     progress.clear();
                 }
-                // What has arrived is shown, unless it is one document that is not whole.
+                // After Ctrl-C, print the rows received so far. Other errors discard buffered output.
                 if matches!(failure, Failure::Interrupted) {
                     formatter.finish(out)?;
                 }
@@ -161,10 +161,10 @@ fn surroundings(session: &Session, format: Format, ask: &Ask) -> Surroundings {
     }
 }
 
-/// Asks for the tags and the types of fields of a measurement as line protocol meets it.
+/// Returns a callback that fetches a measurement's tag keys and field types for the `line` format.
 pub fn schema_source(connection: &Connection, ask: &Ask) -> SchemaSource {
     let connection = connection.clone();
-    // The database of the first source, if the text names one.
+    // Prefer a database that the query names explicitly.
     let database = named_database(&ask.text).unwrap_or_else(|| ask.database.clone());
     Box::new(move |measurement| {
         let from = quote_ident(measurement);
@@ -190,7 +190,7 @@ pub fn schema_source(connection: &Connection, ask: &Ask) -> SchemaSource {
             };
             schema.integers.extend(row.first().map(|name| (plain(name), letter)));
         }
-        // One that is a float at other times is selected as one.
+        // `SELECT` returns a field as a float if it is a float in any shard.
         schema.integers.retain(|name, _| !floats.contains(name));
         schema
     })
@@ -228,7 +228,7 @@ fn tell(session: &Session, text: &str, outcome: Outcome) -> Result {
     Err(Stop::Statement(error))
 }
 
-/// What changes names makes completion ask for them again.
+/// Clears the completion cache after a statement that may change the schema.
 fn forget_names(session: &Session, text: &str) {
     let first = text.split_whitespace().next().unwrap_or_default();
     if !["select", "show", "explain"].iter().any(|word| first.eq_ignore_ascii_case(word)) {

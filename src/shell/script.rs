@@ -1,4 +1,4 @@
-//! Lines without a person: `-execute`, standard input, `\i`.
+//! Runs non-interactive input from `-execute`, standard input and `\i`.
 
 use super::commands;
 use super::query::{self, View};
@@ -6,7 +6,8 @@ use super::session::{Result, Session, Stop};
 use super::statement::{Completeness, completeness, end_of_line, script_parts};
 use super::words;
 
-/// `-execute`: a statement per line, as in `influx`; one that is not whole goes on in the next line.
+/// Runs the `-execute` argument line by line, as `influx` does. An incomplete statement continues on the next
+/// line.
 pub fn run_lines(session: &mut Session, text: &str) -> Result {
     let mut pending = String::new();
     let mut is_empty = true;
@@ -39,7 +40,8 @@ pub fn run_lines(session: &mut Session, text: &str) -> Result {
     Ok(())
 }
 
-/// Standard input or a file: as one query, as in `influx`, unless words of the shell stand between statements.
+/// Runs a script from standard input or a file. As in `influx`, it is sent as one query, unless it contains
+/// shell commands.
 pub fn run(session: &mut Session, text: &str) -> Result {
     let parts = script_parts(text, words::is_word);
     for part in parts {
@@ -48,7 +50,7 @@ pub fn run(session: &mut Session, text: &str) -> Result {
             false => query::run(session, &part, View::Settings),
         };
         match done {
-            // At a prompt a script goes on like a person would.
+            // In an interactive session, a script continues after an error.
             Err(Stop::Statement(_)) if session.is_interactive => {}
             done => done?,
         }

@@ -1,4 +1,4 @@
-//! A person's or a script's conversation with a server: the connection, the settings in force, and where answers go.
+//! The state of a shell session: its connection, settings and output destination.
 
 use std::io::{self, Write};
 
@@ -10,14 +10,14 @@ use super::interrupt::Interrupt;
 use super::output::Output;
 use super::socket::Waiting;
 
-/// Why a line did not do what it says.
+/// The reason why a command stopped.
 #[derive(Debug)]
 pub enum Stop {
-    /// Standard output is gone.
+    /// Writing the output failed.
     Output(io::Error),
-    /// Told already; a script ends here.
+    /// A statement or command failed, which aborts a script. Interactive users have already seen the error.
     Statement(String),
-    /// Leave the shell.
+    /// The user wants to exit.
     Quit,
 }
 
@@ -29,51 +29,50 @@ impl From<io::Error> for Stop {
 
 pub type Result<T = ()> = std::result::Result<T, Stop>;
 
-/// What `settings` shows, and a little more.
+/// Session options, most of which the `settings` command prints.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub database: String,
     pub retention_policy: String,
     pub format: Format,
-    /// `ns` and so on; empty for RFC 3339.
+    /// The timestamp precision, such as `ns`. Empty selects RFC 3339.
     pub precision: String,
     pub pretty: bool,
     pub consistency: String,
     pub chunked: bool,
-    /// 0: the server's.
+    /// Rows per chunk, or 0 for the server's default.
     pub chunk_size: u64,
-    /// 0: all.
+    /// The node to query, or 0 for all nodes.
     pub node: i64,
     pub timing: bool,
     pub chart: bool,
-    /// Before `\x` made answers vertical.
+    /// The format to restore when `\x` is toggled off.
     pub format_before: Option<Format>,
 }
 
-/// One per process.
 pub struct Session {
     pub connection: Connection,
     pub settings: Settings,
     pub output: Output,
     pub interrupt: Interrupt,
     pub catalog: Catalog,
-    /// A person types the lines.
+    /// True if the input comes from the prompt.
     pub is_interactive: bool,
-    /// For `\watch`.
+    /// The query that `\watch` repeats.
     pub last_query: String,
-    /// For `history`.
+    /// The entries that `history` prints.
     pub history: Vec<String>,
     pub server_version: Option<String>,
     ssl: bool,
-    /// Scripts within scripts.
+    /// The current nesting depth of `\i`.
     pub script_depth: usize,
 }
 
-/// Times are shown and written with these precisions.
+/// The supported timestamp precisions for queries and writes.
 pub const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "ns"];
 
 impl Session {
-    /// Connects. The error is what standard error says before the shell ends.
+    /// Connects to the server. On failure, returns the message to print before exiting.
     pub fn start(flags: &Flags, is_interactive: bool) -> std::result::Result<Self, String> {
         super::connection::refuse_password(&flags.host)?;
         let interrupt = Interrupt::default();
@@ -124,9 +123,9 @@ impl Session {
         Ok(session)
     }
 
-    /// The names of another server or user are others.
+    /// Points the completion cache at the current server and user.
     pub fn reconnect_catalog(&mut self) {
-        // Completion has an interrupt of its own: Ctrl-C at a query must not spoil it.
+        // Use a separate interrupt flag, so that canceling a query does not break completion.
         let connection = Connection::new(self.connection.target().clone(), Waiting::default());
         self.catalog.connect(connection);
         self.catalog.set_database(&self.settings.database);
@@ -154,7 +153,7 @@ impl Session {
         }
     }
 
-    /// What stands before the cursor.
+    /// Returns the prompt, which shows the current database and retention policy.
     pub fn prompt(&self) -> String {
         match (self.settings.database.as_str(), self.settings.retention_policy.as_str()) {
             ("", _) => "> ".to_owned(),
@@ -163,14 +162,14 @@ impl Session {
         }
     }
 
-    /// A line on standard output.
+    /// Prints a line to standard output.
     pub fn say(&self, text: &str) -> Result {
         let mut stdout = io::stdout().lock();
         writeln!(stdout, "{text}")?;
         Ok(stdout.flush()?)
     }
 
-    /// An error that ends a script, and that a person must be told.
+    /// Returns an error that aborts a script. In an interactive session, also prints it.
     pub fn refuse(&self, error: &str) -> Result {
         if self.is_interactive {
             self.say(&format!("ERR: {error}"))?;

@@ -1,6 +1,6 @@
-//! Sockets for the HTTP client: TCP or a Unix socket, and reads that can be interrupted. A read waits in short turns;
-//! between two of them whoever wants to can look at the clock, and Ctrl-C ends the wait. The connection is closed then,
-//! and a server ends the query of a client that is gone.
+//! TCP and Unix socket transports with interruptible reads. A read blocks for a short interval at a time,
+//! then checks for Ctrl-C and the timeout. Ctrl-C closes the connection, which makes the server cancel the
+//! query.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
@@ -16,16 +16,16 @@ use ureq::unversioned::transport::{
 
 use super::interrupt::Interrupt;
 
-/// Longest wait before Ctrl-C and the clock are looked at.
+/// How often a blocked read checks for Ctrl-C and the timeout.
 const TURN: Duration = Duration::from_millis(50);
 
-/// Longest time a server may take to accept a connection.
+/// Maximum time to wait for a TCP connection.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// What a read ends with after Ctrl-C. Not `Interrupted`: readers try again after that.
+/// The error kind of a read after Ctrl-C. `ErrorKind::Interrupted` would make readers retry.
 const INTERRUPTED: ErrorKind = ErrorKind::ConnectionAborted;
 
-/// What happens while a request waits. One per connection settings; shared with its sockets.
+/// The interrupt flag and progress callback that a connection's sockets poll while they wait.
 #[derive(Clone, Default)]
 pub struct Waiting {
     pub interrupt: Interrupt,
@@ -37,7 +37,7 @@ impl Waiting {
         Self { interrupt, on_turn: Arc::default() }
     }
 
-    /// Called at every turn from here on.
+    /// Sets or clears the callback that runs at every poll.
     pub fn on_turn(&self, call: Option<Box<dyn FnMut() + Send>>) {
         if let Ok(mut on_turn) = self.on_turn.lock() {
             *on_turn = call;
@@ -59,14 +59,14 @@ impl Waiting {
 
 impl fmt::Debug for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Waiting")
+        f.write_str("WaitHooks")
     }
 }
 
-/// Opens sockets.
+/// Opens TCP or Unix sockets for the HTTP client.
 #[derive(Debug)]
 pub struct SocketConnector {
-    /// Instead of the address.
+    /// If set, connect to this Unix socket instead of the URL's host.
     pub unix: Option<PathBuf>,
     pub waiting: Waiting,
 }
@@ -90,10 +90,10 @@ impl Connector<()> for SocketConnector {
     }
 }
 
-/// The first address that answers.
+/// Connects to the first resolved address that accepts the connection.
 fn connect_tcp(details: &ConnectionDetails<'_>) -> Result<Socket, ureq::Error> {
     let limit = details.timeout.not_zero().map_or(CONNECT_MAX, |after| (*after).min(CONNECT_MAX));
-    let mut last = io::Error::new(ErrorKind::NotFound, "the host has no address");
+    let mut last = io::Error::new(ErrorKind::NotFound, "the host name did not resolve to any address");
     for address in &details.addrs {
         match TcpStream::connect_timeout(address, limit) {
             Ok(stream) => {
@@ -185,7 +185,7 @@ impl Transport for SocketTransport {
         }
     }
 
-    /// Still open if there is nothing to read: bytes nobody asked for, or an end, make it useless.
+    /// Returns whether the socket can be reused. Unexpected data or end of file makes it unusable.
     fn is_open(&mut self) -> bool {
         let probe = |socket: &mut Socket| -> io::Result<bool> {
             socket.set_nonblocking(true)?;

@@ -1,5 +1,5 @@
-//! Statements as the shell must know them before the server does: is one whole, which database and retention policy it
-//! reads, and where an error of it stands.
+//! Client-side analysis of InfluxQL: detects incomplete statements, splits scripts, qualifies sources and
+//! locates errors.
 
 use super::words;
 use crate::influxql::{
@@ -8,15 +8,15 @@ use crate::influxql::{
 };
 use crate::line_protocol::LineEnd;
 
-/// Whether a text can be sent.
+/// Whether input is ready to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Completeness {
-    /// Blanks and comments only.
+    /// Contains only whitespace and comments.
     Empty,
     Whole,
-    /// Goes on in the next line.
+    /// Continues on the next line.
     Unfinished,
-    /// More text does not mend it.
+    /// Has a syntax error that more input cannot fix.
     Wrong,
 }
 
@@ -28,7 +28,7 @@ pub fn completeness(text: &str) -> Completeness {
         Ok(_) => Completeness::Whole,
         Err(_) if last.kind == SpanKind::Semicolon => Completeness::Wrong,
         Err(error) if error.message().starts_with("found EOF") => Completeness::Unfinished,
-        // A block comment that is not closed.
+        // An unterminated block comment.
         Err(_) if spans.last().is_some_and(|span| text[span.range.clone()].starts_with("/*")) => {
             Completeness::Unfinished
         }
@@ -36,9 +36,9 @@ pub fn completeness(text: &str) -> Completeness {
     }
 }
 
-/// The text with the database and retention policy of the session in every source that names none, as `influx` does it
-/// once a retention policy is in use. The error is InfluxQL's. Statements without sources keep their text: the
-/// language's own display hides passwords.
+/// Adds the session's database and retention policy to every `SELECT` source that omits them, as `influx`
+/// does when a retention policy is selected. Other statements are left as typed, because formatting them
+/// would redact passwords. Fails with the parse error if the text is invalid.
 pub fn qualified(text: &str, database: &str, retention_policy: &str) -> Result<String, String> {
     parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
     let mut parts = Vec::new();
@@ -58,7 +58,7 @@ pub fn qualified(text: &str, database: &str, retention_policy: &str) -> Result<S
     Ok(parts.join(";\n"))
 }
 
-/// Splits a text at the semicolons between its statements.
+/// Splits a query into statements at its semicolons.
 pub fn split(text: &str) -> impl Iterator<Item = &str> {
     let mut start = 0;
     let semicolons = spans(text).into_iter().filter(|span| span.kind == SpanKind::Semicolon);
@@ -82,20 +82,21 @@ fn qualify(select: &mut SelectStatement, database: &str, retention_policy: &str)
     }
 }
 
-/// The line an error points to with a caret under the place, if the error names one: `… at line 1, char 8`.
+/// Returns the offending line with a caret under the error, if the message ends with a position such as `at
+/// line 1, char 8`.
 pub fn caret(text: &str, error: &str) -> Option<String> {
     let place = &error[error.rfind(" at line ")? + 9..];
     let (line, char) = place.split_once(", char ")?;
     let line = text.lines().nth(line.parse::<usize>().ok()?.checked_sub(1)?)?;
     let digits = char.trim_end_matches(|char: char| !char.is_ascii_digit());
     let at = digits.parse::<usize>().ok()?.saturating_sub(1).min(line.chars().count());
-    // Tabs stay tabs, so that the caret stands where the terminal puts the character.
+    // Preserve tabs, so that the caret lines up with the character.
     let indent: String = line.chars().take(at).map(|char| if char == '\t' { '\t' } else { ' ' }).collect();
     Some(format!("{line}\n{indent}^"))
 }
 
-/// A script in parts that can be run one after the other: lines that are the shell's own words, and statements between
-/// them. A word counts only where a statement may begin.
+/// Splits a script into shell commands and the runs of statements between them. A command is recognized only
+/// where a statement could begin.
 pub fn script_parts(text: &str, is_word: impl Fn(&str) -> bool) -> Vec<String> {
     let mut parts = Vec::new();
     let mut pending = String::new();
@@ -123,8 +124,8 @@ pub fn script_parts(text: &str, is_word: impl Fn(&str) -> bool) -> Vec<String> {
     parts
 }
 
-/// Bytes up to the end of the first line, its newline included. That of an `insert` may stand behind a text of many lines, if
-/// its quotes are closed at all.
+/// Returns the length of the first line, including its newline. An `insert` can span several lines if it
+/// contains a properly terminated multiline string.
 pub fn end_of_line(text: &str) -> usize {
     let first = text.find('\n').map_or(text.len(), |newline| newline + 1);
     if !words::is_insert(&text[..first]) {
@@ -190,7 +191,7 @@ mod tests {
                 || words::is_insert(line)),
             ["insert log s=\"a\n\nuse b\" 1", "use d"]
         );
-        // Within a statement it is none.
+        // A command name inside a statement is not a command.
         assert_eq!(script_parts("SELECT a,\nuse \nFROM m", is_word), ["SELECT a,\nuse \nFROM m"]);
     }
 }

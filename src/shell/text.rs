@@ -1,15 +1,16 @@
-//! Files as people save them: UTF-8 with or without a byte-order mark, or UTF-16.
+//! Decodes text files in UTF-8, with or without a byte order mark, or in UTF-16.
 //!
-//! Nothing tells old code pages apart: bytes that are no UTF-8 are told by their line, and how to convert the file.
+//! Legacy code pages cannot be detected reliably, so invalid UTF-8 is reported with its line number and a
+//! hint for converting the file.
 
 use std::io::{self, Read};
 
 use crate::line_protocol::encoding::{BYTE_ORDER_MARK, Utf16, utf16};
 
-/// Bytes of a file that are converted at once.
+/// Number of input bytes to transcode at a time.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The text of a script.
+/// Decodes the contents of a script file.
 pub fn read(mut bytes: Vec<u8>) -> Result<String, String> {
     if let Some(order) = utf16(&bytes) {
         let mut text = Vec::new();
@@ -19,7 +20,7 @@ pub fn read(mut bytes: Vec<u8>) -> Result<String, String> {
     if bytes.starts_with(BYTE_ORDER_MARK) {
         bytes.drain(..BYTE_ORDER_MARK.len());
     }
-    // Line ends of old systems and of some spreadsheets.
+    // Classic Mac OS and some spreadsheets end lines with a bare carriage return.
     if !bytes.contains(&b'\n') {
         bytes.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
     }
@@ -33,25 +34,26 @@ pub fn read(mut bytes: Vec<u8>) -> Result<String, String> {
     })
 }
 
-/// What to do about a line whose bytes are no UTF-8.
+/// Returns the error message for a line that is not valid UTF-8.
 pub fn not_utf8(number: u64, line: &[u8]) -> String {
-    /// Characters of the line that are shown.
+    /// Maximum number of characters to quote from the line.
     const SHOWN_MAX: usize = 60;
     let text: String = String::from_utf8_lossy(line).chars().take(SHOWN_MAX).collect();
     format!(
-        "line {number} is not UTF-8: {:?}; convert the file first, for example with `iconv -f WINDOWS-1252 -t UTF-8`",
+        "line {number} is not UTF-8: {:?}; convert the file first, for example with \
+         `iconv -f WINDOWS-1252 -t UTF-8`",
         text.trim_end()
     )
 }
 
-/// Gives a UTF-16 text as UTF-8.
+/// A reader that transcodes UTF-16 to UTF-8.
 pub struct FromUtf16<R> {
     inner: R,
     order: Utf16,
-    /// Read and not converted: less than a character.
+    /// The bytes of an incomplete character at the end of the previous chunk.
     rest: Vec<u8>,
     text: Vec<u8>,
-    /// Bytes of `text` that were given.
+    /// Number of bytes of `text` already returned.
     given: usize,
 }
 
@@ -60,7 +62,7 @@ impl<R: Read> FromUtf16<R> {
         Self { inner, order, rest: Vec::new(), text: Vec::new(), given: 0 }
     }
 
-    /// Converts the next piece; `false` at the end.
+    /// Transcodes the next chunk. Returns `false` at the end of the input.
     fn convert(&mut self) -> io::Result<bool> {
         let mut bytes = std::mem::take(&mut self.rest);
         let is_over = self.inner.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut bytes)? == 0;
@@ -71,13 +73,13 @@ impl<R: Read> FromUtf16<R> {
                 Utf16::Big => u16::from_be_bytes([pair[0], pair[1]]),
             })
             .collect();
-        // Half a character waits for the other half.
+        // Hold back a high surrogate until the low surrogate arrives.
         if !is_over && units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
             units.pop();
         }
         self.rest = bytes.split_off(2 * units.len());
         let broken =
-            || io::Error::new(io::ErrorKind::InvalidData, "the text is UTF-16 and breaks off or is damaged");
+            || io::Error::new(io::ErrorKind::InvalidData, "the UTF-16 input is truncated or invalid");
         if is_over && !self.rest.is_empty() {
             return Err(broken());
         }
@@ -121,7 +123,7 @@ mod tests {
             assert_eq!(read(utf16_bytes(&format!("\u{feff}{text}"), order)).as_ref(), Ok(&text));
             let mut cut = utf16_bytes("use d", order);
             cut.pop();
-            assert!(read(cut).unwrap_err().contains("breaks off"));
+            assert!(read(cut).unwrap_err().contains("truncated"));
         }
     }
 

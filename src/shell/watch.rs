@@ -1,4 +1,4 @@
-//! `\watch`: the same query again and again until Ctrl-C.
+//! Implements `\watch`, which repeats a query until Ctrl-C.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::query::{self, View};
 use super::session::{Result, Session, Stop};
 
-/// Between two runs, unless said otherwise.
+/// The interval between runs if the user does not give one.
 const PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
@@ -16,7 +16,7 @@ pub fn run(session: &mut Session, argument: &str) -> Result {
         session.last_query = text.to_owned();
     }
     if session.last_query.is_empty() {
-        return session.refuse("\\watch repeats the last query, and there was none");
+        return session.refuse("\\watch has no previous query to repeat");
     }
     let (text, view) = match session.last_query.strip_prefix("\\chart ").map(str::trim) {
         Some(query) => (query.to_owned(), View::Chart),
@@ -34,14 +34,14 @@ fn repeat(session: &mut Session, pause: Duration, text: &str, view: View) -> Res
         let started = Instant::now();
         if session.output.is_watched() {
             let mut stdout = io::stdout().lock();
-            // Home, and clear what follows.
+            // Move the cursor home and clear the screen.
             write!(stdout, "\x1b[H\x1b[2J")?;
             stdout.flush()?;
         }
         let now = chrono::Local::now().format("%Y-%m-%d %H:%M:%S");
-        session.say(&format!("{now}  every {} s  (Ctrl-C ends)\n", pause.as_secs_f64()))?;
+        session.say(&format!("{now}  every {} s  (Ctrl-C to stop)\n", pause.as_secs_f64()))?;
         match query::run(session, text, view) {
-            // The server may be back at the next turn.
+            // Continue after an error, because the server may recover before the next run.
             Ok(()) | Err(Stop::Statement(_)) => {}
             other => return other,
         }
@@ -57,7 +57,7 @@ fn repeat(session: &mut Session, pause: Duration, text: &str, view: View) -> Res
     }
 }
 
-/// Seconds, if they come first, and the query.
+/// Splits the argument into the optional interval in seconds and the query.
 fn split(argument: &str) -> (Duration, &str) {
     let (first, rest) = argument.split_once(char::is_whitespace).unwrap_or((argument, ""));
     match first.parse::<f64>() {

@@ -1,7 +1,7 @@
-//! The words of the shell itself: those of `influx`, and those of `psql` that begin with a backslash. What is no word is
-//! InfluxQL.
+//! The list of shell commands and their help. Input that is neither an `influx` command nor a backslash
+//! command is InfluxQL.
 
-/// A word with its arguments' form and what it does.
+/// The name, argument syntax and help text of a shell command.
 pub struct Word {
     pub name: &'static str,
     pub arguments: &'static str,
@@ -12,32 +12,32 @@ const fn word(name: &'static str, arguments: &'static str, help: &'static str) -
     Word { name, arguments, help }
 }
 
-/// The words of `influx`.
+/// The commands inherited from `influx`.
 pub const WORDS: [Word; 17] = [
     word("connect", "<host:port>", "connects to another node specified by host:port"),
     word("auth", "", "prompts for username and password"),
     word("pretty", "", "toggles pretty print for the json format"),
-    word("chunked", "", "toggles chunked responses from the server"),
-    word("chunk", "size <size>", "sets the size of the chunked responses; 0 is the server's default"),
-    word("use", "<db_name>[.<rp_name>]", "sets the current database and retention policy"),
+    word("chunked", "", "toggle chunked responses from the server"),
+    word("chunk", "size <size>", "set the rows per chunk; 0 uses the server's default"),
+    word("use", "<db_name>[.<rp_name>]", "set the current database and retention policy"),
     word(
         "format",
         "<format>",
-        "sets the format of answers: column, csv, json, ndjson, line, table, vertical, markdown",
+        "set the output format: column, csv, json, ndjson, line, table, vertical or markdown",
     ),
-    word("precision", "<format>", "sets the format of timestamps: rfc3339, h, m, s, ms, u or ns"),
-    word("consistency", "<level>", "sets the write consistency level: any, one, quorum, or all"),
-    word("insert", "[into <db>.<rp>] <point>", "writes a line of line protocol"),
-    word("node", "<id>|clear", "asks the data of one node only"),
-    word("history", "", "displays the command history"),
-    word("settings", "", "outputs the current settings of the shell"),
-    word("clear", "database|rp", "clears the database or retention policy in use"),
-    word("help", "", "displays this help"),
-    word("exit", "", "leaves the shell, as do quit and ctrl+d"),
-    word("gopher", "", "a friend"),
+    word("precision", "<format>", "set the timestamp format: rfc3339, h, m, s, ms, u or ns"),
+    word("consistency", "<level>", "set the write consistency level: any, one, quorum or all"),
+    word("insert", "[into <db>.<rp>] <point>", "write a point in line protocol"),
+    word("node", "<id>|clear", "restrict queries to one node"),
+    word("history", "", "show the command history"),
+    word("settings", "", "show the current shell settings"),
+    word("clear", "database|rp", "clear the current database or retention policy"),
+    word("help", "", "show this help"),
+    word("exit", "", "exit the shell (also quit or Ctrl-D)"),
+    word("gopher", "", "print the Go gopher"),
 ];
 
-/// The words with a backslash.
+/// The `psql`-style commands.
 pub const BACKSLASH: [Word; 20] = [
     word("\\l", "", "list databases"),
     word("\\c", "<db>[.<rp>]", "use a database"),
@@ -46,22 +46,22 @@ pub const BACKSLASH: [Word; 20] = [
     word("\\drp", "[db]", "list retention policies"),
     word("\\dq", "", "list continuous queries"),
     word("\\du", "", "list users"),
-    word("\\f", "[format]", "show or set the format of answers"),
-    word("\\x", "", "toggle vertical answers"),
-    word("\\chart", "[query]", "chart this query's series, or toggle charts for all"),
-    word("\\watch", "[seconds] [query]", "repeat this query, or the last one, until ctrl+c"),
-    word("\\timing", "", "toggle showing how long statements take"),
+    word("\\f", "[format]", "show or set the output format"),
+    word("\\x", "", "toggle vertical output"),
+    word("\\chart", "[query]", "chart a query, or toggle charts for all queries"),
+    word("\\watch", "[seconds] [query]", "repeat a query (default: the last one) until Ctrl-C"),
+    word("\\timing", "", "toggle display of query execution time"),
     word("\\pager", "", "toggle the pager"),
     word("\\i", "<file>", "run a script"),
-    word("\\o", "[file]", "write answers to a file; without one, to the terminal again"),
+    word("\\o", "[file]", "write results to a file, or back to standard output"),
     word("\\ps", "", "list running queries"),
-    word("\\kill", "<id>", "end a query"),
-    word("\\refresh", "", "forget the names completion knows"),
-    word("\\?", "", "displays this help"),
-    word("\\q", "", "leaves the shell"),
+    word("\\kill", "<id>", "kill a running query"),
+    word("\\refresh", "", "clear the tab completion cache"),
+    word("\\?", "", "show this help"),
+    word("\\q", "", "exit the shell"),
 ];
 
-/// Whether a line is one of these words.
+/// Returns whether a line starts with a shell command.
 pub fn is_word(line: &str) -> bool {
     let line = line.trim_start();
     if line.starts_with('\\') {
@@ -71,12 +71,12 @@ pub fn is_word(line: &str) -> bool {
     first.eq_ignore_ascii_case("quit") || WORDS.iter().any(|word| word.name.eq_ignore_ascii_case(first))
 }
 
-/// Whether a line writes a point.
+/// Returns whether a line is an `insert` command.
 pub fn is_insert(line: &str) -> bool {
     line.split_whitespace().next().is_some_and(|first| first.eq_ignore_ascii_case("insert"))
 }
 
-/// The help of both kinds.
+/// Returns the help text for all commands.
 pub fn help() -> String {
     let mut text = String::from("Usage:\n");
     for (list, title) in [(&WORDS[..], ""), (&BACKSLASH[..], "\n")] {
@@ -94,8 +94,8 @@ pub fn help() -> String {
         show tag keys                 show tag key information
         show field keys               show field key information
 
-Enter runs a statement that is whole; one that is not goes on in the next line, and so does Alt+Enter.
-Tab completes, Ctrl+R searches the history, the right arrow takes the grey suggestion, Ctrl+C ends a query.
+Enter runs a complete statement, or continues an incomplete one on a new line. Alt-Enter inserts a newline.
+Tab completes, Ctrl-R searches the history, Right Arrow accepts the suggestion, and Ctrl-C cancels a query.
 ",
     );
     text

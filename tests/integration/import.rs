@@ -6,7 +6,7 @@ use crate::support::Node;
 
 fn import_text(node: &Node, text: &str) -> Run {
     let path = node.data().join("import");
-    std::fs::write(&path, text).expect("written");
+    std::fs::write(&path, text).expect("failed to write the import file");
     import(node, &path, &["-database", "d"])
 }
 
@@ -78,7 +78,8 @@ fn an_import_can_replace_the_default_policy_of_its_own_database() {
 fn a_user_who_can_only_write_imports_an_export_into_an_existing_database() {
     let mut node = node_with_point();
     let path = node.data().join("export");
-    assert_eq!(shell(&node, &["-export", "-database", "d", "-path", path.to_str().expect("text")]).err, "");
+    let path_arg = path.to_str().expect("path is not UTF-8");
+    assert_eq!(shell(&node, &["-export", "-database", "d", "-path", path_arg]).err, "");
     node.client().query(
         "",
         "CREATE USER root WITH PASSWORD 'p' WITH ALL PRIVILEGES; CREATE USER w WITH PASSWORD 'p'; \
@@ -89,6 +90,6 @@ fn a_user_who_can_only_write_imports_an_export_into_an_existing_database() {
     node.start_again();
     let run = import(&node, &path, &["-username", "w", "-password", "p"]);
     assert_eq!(run.status, 0, "{}", run.err);
-    std::fs::write(&path, "CREATE DATABASE other\n").expect("written");
+    std::fs::write(&path, "failed to write the import file").expect("written");
     assert_eq!(import(&node, &path, &["-username", "w", "-password", "p"]).status, 1);
 }

@@ -1,4 +1,5 @@
-//! The shell `tidemark` as a process: what scripts see of it. Texts were recorded from InfluxDB's `influx`.
+//! Runs the `tidemark` binary and checks its output and exit status. The expected output of compatible
+//! features was recorded from InfluxDB's `influx`.
 
 use std::io::Write;
 use std::path::Path;
@@ -12,10 +13,10 @@ pub struct Run {
     pub status: i32,
 }
 
-/// Runs the shell against a node; `input` is its standard input.
+/// Runs the shell against a node, with `input` as its standard input.
 fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> Run {
     let address = node.client().address;
-    let (host, port) = address.split_once(':').expect("an address has a port");
+    let (host, port) = address.split_once(':').expect("address has no port");
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidemark"))
         .args(["-host", host, "-port", port])
         .args(arguments)
@@ -25,16 +26,16 @@ fn shell_with_input(node: &Node, arguments: &[&str], input: &str) -> Run {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("the shell starts");
-    let mut stdin = child.stdin.take().expect("a pipe");
-    // A shell that needs no input may be gone already.
+        .expect("failed to start the shell");
+    let mut stdin = child.stdin.take().expect("stdin is not piped");
+    // The shell may already have exited if it reads no input.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
-    let done = child.wait_with_output().expect("the shell ends");
+    let done = child.wait_with_output().expect("failed to wait for the shell");
     Run {
-        out: String::from_utf8(done.stdout).expect("text"),
-        err: String::from_utf8(done.stderr).expect("text"),
-        status: done.status.code().expect("no signal"),
+        out: String::from_utf8(done.stdout).expect("output is not UTF-8"),
+        err: String::from_utf8(done.stderr).expect("output is not UTF-8"),
+        status: done.status.code().expect("the shell was killed by a signal"),
     }
 }
 
@@ -42,7 +43,7 @@ pub fn shell(node: &Node, arguments: &[&str]) -> Run {
     shell_with_input(node, arguments, "")
 }
 
-/// A node with a few points of every type.
+/// Starts a node with a few points that cover the float, integer, string and boolean types.
 fn node_with_points() -> Node {
     let node = Node::start("");
     let client = node.client();
@@ -56,8 +57,8 @@ fn node_with_points() -> Node {
 #[test]
 fn answers_are_those_of_influx_to_the_byte() {
     let node = node_with_points();
-    let unknown = "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, GRANT, REVOKE, \
-                   ALTER, SET, KILL at line 1, char 1";
+    let unknown = "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, \
+                   GRANT, REVOKE, ALTER, SET, KILL at line 1, char 1";
     for (arguments, out, err) in [
         (
             &["-database", "d", "-execute", "select * from cpu"][..],
@@ -90,16 +91,21 @@ fn answers_are_those_of_influx_to_the_byte() {
         ),
         (
             &["-database", "d", "-format", "json", "-execute", "select v, s from cpu group by host"],
-            "{\"results\":[{\"series\":[{\"name\":\"cpu\",\"tags\":{\"host\":\"a\"},\"columns\":[\"time\",\"v\",\"s\"],\"values\":\
+            "{\"results\":[{\"series\":[{\"name\":\"cpu\",\"tags\":{\"host\":\"a\"},\"columns\":[\"time\",\
+             \"v\",\"s\"],\"values\":\
              [[1000000000,1.5,\"x, \\\"y\\\"\"],[3000000000,1e+21,\"\\u003cé\\u0026\\u003e\"]]}]},\
-             {\"series\":[{\"name\":\"cpu\",\"tags\":{\"host\":\"b\"},\"columns\":[\"time\",\"v\",\"s\"],\"values\":[[2000000000,20,null]]}]}]}\n",
+             {\"series\":[{\"name\":\"cpu\",\"tags\":{\"host\":\"b\"},\"columns\":[\"time\",\"v\",\"s\"],\
+             \"values\":[[2000000000,20,null]]}]}]}\n",
             "",
         ),
         (
             &["-format", "json", "-pretty", "-execute", "show databases"],
-            "{\n    \"results\": [\n        {\n            \"series\": [\n                {\n                    \"name\": \"databases\",\n                    \
-             \"columns\": [\n                        \"name\"\n                    ],\n                    \"values\": [\n                        \
-             [\n                            \"d\"\n                        ]\n                    ]\n                }\n            ]\n        }\n    ]\n}\n",
+            "{\n    \"results\": [\n        {\n            \"series\": [\n                \
+             {\n                    \"name\": \"databases\",\n                    \
+             \"columns\": [\n                        \"name\"\n                    ],\n                    \
+             \"values\": [\n                        \
+             [\n                            \"d\"\n                        ]\n                    \
+             ]\n                }\n            ]\n        }\n    ]\n}\n",
             "",
         ),
         (
@@ -133,12 +139,14 @@ fn words_and_inserts_work_in_scripts() {
         ),
         (
             "use d.autogen\nselect n from cpu limit 1",
-            "Using database d\nUsing retention policy autogen\nname: cpu\ntime       n\n----       -\n1000000000 3\n",
+            "Using database d\nUsing retention policy autogen\nname: cpu\ntime       n\n----       -\n\
+             1000000000 3\n",
             0,
         ),
         (
             "use nothere",
-            "ERR: Database nothere doesn't exist. Run SHOW DATABASES for a list of existing databases.\nDB does not exist!\n",
+            "ERR: Database nothere doesn't exist. Run SHOW DATABASES for a list of existing databases.\n\
+             DB does not exist!\n",
             0,
         ),
         ("insert into d.autogen w v=1i 5", "", 0),
@@ -152,7 +160,7 @@ fn words_and_inserts_work_in_scripts() {
         ("pretty", "Pretty print enabled\n", 0),
         ("format csv\nshow databases", "name,name\ndatabases,d\n", 0),
         ("clear db", "database context cleared\n", 0),
-        // What influx sends line by line and so refuses: a statement of several lines.
+        // Multiline input. The statement is complete after `from cpu`, so `limit 1;` is an error.
         (
             "use d\nselect n\nfrom cpu\n\nlimit 1;",
             "Using database d\nname: cpu\ntime       n\n----       -\n1000000000 3\n2000000000 -7\n",
@@ -184,18 +192,20 @@ fn standard_input_is_a_script() {
     let run = shell_with_input(&node, &["-database", "d"], "select n\nfrom cpu;\nshow databases\n");
     assert_eq!(
         run.out,
-        "name: cpu\ntime       n\n----       -\n1000000000 3\n2000000000 -7\n\nname: databases\nname\n----\nd\n"
+        "name: cpu\ntime       n\n----       -\n1000000000 3\n2000000000 -7\n\nname: databases\nname\n\
+         ----\nd\n"
     );
     let run = shell_with_input(&node, &[], "use d\n\\f csv\nselect n from cpu;\n\\d cpu\nexit\nnever\n");
     assert_eq!(
         run.out,
         "Using database d\nname,time,n\ncpu,1000000000,3\ncpu,2000000000,-7\n\
-         host    tag\nregion  tag\nn       integer field\nok      boolean field\ns       string field\nv       float field\n"
+         host    tag\nregion  tag\nn       integer field\nok      boolean field\ns       string field\n\
+         v       float field\n"
     );
     assert_eq!((run.status, run.err.as_str()), (0, ""));
     let run = shell_with_input(&node, &[], "\\nonsense\nshow databases\n");
     assert_eq!((run.status, run.out.as_str()), (1, ""));
-    assert!(run.err.contains("unknown word"), "{}", run.err);
+    assert!(run.err.contains("unknown command"), "{}", run.err);
 }
 
 #[test]
@@ -218,7 +228,7 @@ fn further_formats_are_for_people_and_programs() {
     );
     assert!(ask("table", "select count(v) from cpu group by host").contains("    0 | a    |     2\n"));
     assert!(!ask("table", "select * from cpu").contains('\x1b'));
-    // What is printed as lines can be written again, and is the same then.
+    // Writing the `line` output back must reproduce the same data.
     let lines = ask("line", "select * from cpu");
     assert_eq!(
         lines,
@@ -255,13 +265,13 @@ fn wrong_command_lines_have_influx_statuses() {
     assert_eq!((run.out.as_str(), run.status), ("", 1));
 }
 
-/// Lines of a log without their times.
+/// Returns the lines of a log without their timestamps.
 fn untimed(text: &str) -> Vec<String> {
     text.lines().map(|line| line.splitn(3, ' ').nth(2).unwrap_or(line).to_owned()).collect()
 }
 
 pub fn import(node: &Node, path: &Path, further: &[&str]) -> Run {
-    let mut arguments = vec!["-import", "-path", path.to_str().expect("a plain path")];
+    let mut arguments = vec!["-import", "-path", path.to_str().expect("path is not UTF-8")];
     arguments.extend(further);
     shell(node, &arguments)
 }
@@ -269,21 +279,22 @@ pub fn import(node: &Node, path: &Path, further: &[&str]) -> Run {
 #[test]
 fn an_import_tells_what_it_did() {
     let node = Node::start("");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = folder.path().join("export");
-    let text = "# DDL\nCREATE DATABASE imp\n\n# DML\n# CONTEXT-DATABASE: imp\n# CONTEXT-RETENTION-POLICY: autogen\n\
+    let text = "# DDL\nCREATE DATABASE imp\n\n# DML\n# CONTEXT-DATABASE: imp\n\
+        # CONTEXT-RETENTION-POLICY: autogen\n\
                 m,t=a v=1 1\nm,t=b v=2 2\n\n# a comment\nm,t=c v=3 3\n";
-    std::fs::write(&path, text).expect("written");
+    std::fs::write(&path, text).expect("failed to write the file");
     let run = import(&node, &path, &[]);
     assert_eq!((run.err.as_str(), run.status), ("", 0));
     assert_eq!(untimed(&run.out), ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]);
     let gzip = folder.path().join("export.gz");
     let mut encoder = flate2::write::GzEncoder::new(
-        std::fs::File::create(&gzip).expect("a file"),
+        std::fs::File::create(&gzip).expect("failed to create the file"),
         flate2::Compression::fast(),
     );
-    encoder.write_all(text.replace(" v=", " w=").as_bytes()).expect("written");
-    encoder.finish().expect("written");
+    encoder.write_all(text.replace(" v=", " w=").as_bytes()).expect("failed to write the file");
+    encoder.finish().expect("failed to write the file");
     let run = import(&node, &gzip, &["-compressed"]);
     assert_eq!(untimed(&run.out), ["Processed 1 commands", "Processed 3 inserts", "Failed 0 inserts"]);
     assert!(node.client().query("imp", "SELECT count(v), count(w) FROM m").contains("[0,3,3]"));
@@ -295,13 +306,14 @@ fn an_import_tells_what_it_did() {
     );
 }
 
-/// A file, imported into the database `imp` of a new node; what there is then.
+/// Imports `bytes` into a new node. Returns the shell's output and the contents of the databases `imp` and
+/// `other`.
 fn imported(bytes: &[u8], further: &[&str]) -> (Run, String) {
     let node = Node::start("");
     node.client().query("", "CREATE DATABASE imp; CREATE DATABASE other");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = folder.path().join("file");
-    std::fs::write(&path, bytes).expect("written");
+    std::fs::write(&path, bytes).expect("failed to write the file");
     let run = import(&node, &path, further);
     let all = |database| node.client().query(database, "SELECT * FROM /.*/");
     (run, all("imp") + &all("other"))
@@ -320,7 +332,7 @@ fn texts_of_many_lines_are_imported_as_they_are() {
     );
     let rows = r#"[[1,"one\n\ntwo\r\n# three\nfour"],[2,"see\n# CONTEXT-DATABASE: other\nend"],[4,"last"]]"#;
     assert!(all.contains(rows), "{all}");
-    // More of them than a batch takes.
+    // These points span more physical lines than fit in one batch.
     let text = (0..501).map(|at| format!("log s=\"{}\" {at}\n", "a line\n".repeat(12))).collect::<String>();
     let (run, _) = imported(text.as_bytes(), &["-database", "imp"]);
     assert_eq!(
@@ -340,17 +352,17 @@ fn a_file_is_imported_in_every_form_in_which_people_save_it() {
     let wanted = imported(headed.as_bytes(), &[]).1;
     assert!(wanted.contains(r#"[[1,"é",1],[2,"b",2]]"#), "{wanted}");
     for (what, bytes, further) in [
-        ("a mark", format!("\u{feff}{headed}").into_bytes(), &[][..]),
+        ("byte order mark", format!("\u{feff}{headed}").into_bytes(), &[][..]),
         ("Windows", headed.replace('\n', "\r\n").into_bytes(), &[]),
         (
-            "small letters",
+            "lowercase headings",
             headed.replace("DML", "dml").replace("CONTEXT-DATABASE", "context-database").into_bytes(),
             &[],
         ),
         ("UTF-16", wide(&format!("\u{feff}{headed}"), u16::to_le_bytes), &[]),
-        ("UTF-16 without a mark", wide(&headed, u16::to_be_bytes), &[]),
+        ("UTF-16 without BOM", wide(&headed, u16::to_be_bytes), &[]),
         ("no headings", lines.as_bytes().to_vec(), &["-database", "imp"]),
-        ("no headings, a mark", format!("\u{feff}\n{lines}").into_bytes(), &["-database", "imp"]),
+        ("no headings, with BOM", format!("\u{feff}\n{lines}").into_bytes(), &["-database", "imp"]),
     ] {
         let (run, all) = imported(&bytes, further);
         assert_eq!((run.err.as_str(), run.status), ("", 0), "{what}");
@@ -363,7 +375,7 @@ fn a_file_is_imported_in_every_form_in_which_people_save_it() {
         run.err
     );
     let (run, _) = imported(headed.replace('\n', "\r").as_bytes(), &[]);
-    assert!(run.status == 1 && run.err.contains("carriage returns alone"), "{}", run.err);
+    assert!(run.status == 1 && run.err.contains("CR line endings"), "{}", run.err);
     let old = b"# DML\n# CONTEXT-DATABASE: imp\nm v=1 1\nm,t=Z\xfcrich v=2 2\n";
     let (run, _) = imported(old, &[]);
     assert!(
@@ -378,16 +390,16 @@ fn a_file_is_imported_in_every_form_in_which_people_save_it() {
 fn scripts_are_read_in_every_form_in_which_people_save_them() {
     let node = node_with_points();
     let script = "use d\ninsert log s=\"two\n\nlines\" 5\nselect s from log where s = 'two\\n\\nlines'\n";
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = folder.path().join("script");
     let wide = format!("\u{feff}{script}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
     for bytes in [script.as_bytes().to_vec(), format!("\u{feff}{script}").into_bytes(), wide] {
-        std::fs::write(&path, bytes).expect("written");
+        std::fs::write(&path, bytes).expect("failed to write the file");
         let run = shell(&node, &["-format", "csv", "-execute", &format!("\\i {}", path.display())]);
         assert_eq!((run.err.as_str(), run.status), ("", 0));
         assert_eq!(run.out, "Using database d\nname,time,s\nlog,5,\"two\n\nlines\"\n");
     }
-    std::fs::write(&path, b"use d\nselect Z\xfcrich").expect("written");
+    std::fs::write(&path, b"use d\nselect Z\xfcrich").expect("failed to write the file");
     let run = shell(&node, &["-execute", &format!("\\i {}", path.display())]);
     assert!(run.status == 1 && run.err.contains("line 2 is not UTF-8"), "{}", run.err);
 }
@@ -396,7 +408,7 @@ fn scripts_are_read_in_every_form_in_which_people_save_them() {
 fn rejects_are_kept_and_everything_else_is_written() {
     let node = Node::start("");
     node.client().query("", "CREATE DATABASE imp");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = folder.path().join("lines");
     let mut text = String::from("# DML\n# CONTEXT-DATABASE: imp\n");
     for at in 0..12_000 {
@@ -406,37 +418,37 @@ fn rejects_are_kept_and_everything_else_is_written() {
             at => text.push_str(&format!("m v={at} {at}\n")),
         }
     }
-    std::fs::write(&path, text).expect("written");
+    std::fs::write(&path, text).expect("failed to write the file");
     let rejects = folder.path().join("rejects");
-    let run = import(&node, &path, &["-rejects", rejects.to_str().expect("a plain path")]);
+    let run = import(&node, &path, &["-rejects", rejects.to_str().expect("path is not UTF-8")]);
     assert_eq!((run.err.as_str(), run.status), ("ERROR: 3 points were not inserted\n", 1));
     assert_eq!(untimed(&run.out), ["Processed 0 commands", "Processed 11997 inserts", "Failed 3 inserts"]);
     assert!(node.client().query("imp", "SELECT count(v) FROM m").contains("[0,11997]"));
-    let kept = std::fs::read_to_string(&rejects).expect("rejects");
+    let kept = std::fs::read_to_string(&rejects).expect("failed to read the rejects file");
     let lines: Vec<&str> = kept.lines().filter(|line| !line.starts_with('#')).collect();
     assert_eq!(lines, ["m v= 7", "m v=\"text\" 6000", "m v= 11999"]);
     assert!(kept.contains("field type conflict") && kept.contains("# CONTEXT-DATABASE:imp\n"), "{kept}");
-    // Mended, they are a file to import.
+    // The rejects file can be imported once its lines are fixed.
     let mended = kept.replace("v= ", "v=0 ").replace("\"text\"", "0");
-    std::fs::write(&rejects, mended).expect("written");
+    std::fs::write(&rejects, mended).expect("failed to write the file");
     assert_eq!(import(&node, &rejects, &[]).status, 0);
     assert!(node.client().query("imp", "SELECT count(v) FROM m").contains("[0,12000]"));
 }
 
-/// The server goes away in the middle; the same command goes on where everything was acknowledged.
+/// Interrupts an import, restarts the server, and checks that `-resume` continues from the saved position.
 #[test]
 fn an_import_resumes_behind_what_was_acknowledged() {
     let mut node = Node::start("");
     node.client().query("", "CREATE DATABASE imp");
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = folder.path().join("lines");
     let mut text = String::from("# DML\n# CONTEXT-DATABASE: imp\n");
     (0..40_000).for_each(|at| text.push_str(&format!("m v={at} {at}\n")));
-    std::fs::write(&path, &text).expect("written");
+    std::fs::write(&path, &text).expect("failed to write the file");
     let address = node.client().address;
-    let (host, port) = address.split_once(':').expect("an address has a port");
+    let (host, port) = address.split_once(':').expect("address has no port");
     let position = folder.path().join("lines.resume");
-    // Slow enough to be met in the middle.
+    // Throttle the import so that it can be interrupted partway.
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidemark"))
         .args(["-host", host, "-port", port, "-import", "-resume", "-pps", "5000", "-path"])
         .arg(&path)
@@ -444,16 +456,16 @@ fn an_import_resumes_behind_what_was_acknowledged() {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("the shell starts");
+        .expect("failed to start the shell");
     wait_until("a position is saved", || position.exists());
-    // SAFETY: a signal to a child that has not been waited for.
+    // SAFETY: The child has not been reaped, so its PID is still valid.
     unsafe { libc::kill(child.id() as i32, libc::SIGINT) };
-    let status = child.wait().expect("the shell ends");
-    let done = child.wait_with_output().expect("its texts");
+    let status = child.wait().expect("failed to wait for the shell");
+    let done = child.wait_with_output().expect("failed to read the output");
     let err = String::from_utf8_lossy(&done.stderr).into_owned();
     assert_eq!(status.code(), Some(1), "{err}");
-    assert!(err.contains("the same command with -resume goes on after line"), "{err}");
-    let before = std::fs::read_to_string(&position).expect("a position");
+    assert!(err.contains("rerun the command with -resume to continue after line"), "{err}");
+    let before = std::fs::read_to_string(&position).expect("failed to read the resume file");
     node.kill();
     node.start_again();
     let run = import(&node, &path, &["-resume"]);

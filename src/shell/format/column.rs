@@ -1,5 +1,5 @@
-//! `influx`'s `column`: per series its name, its tags, a header, and rows aligned by tabs. Values that reach a terminal
-//! may not steer it; everywhere else they are what they are.
+//! The `column` format of `influx`: the name, tags, header and aligned rows of each series. Control
+//! characters in values are escaped only when the output is a terminal.
 
 use std::io::{self, Write};
 
@@ -9,7 +9,7 @@ use crate::shell::answer::{Answer, Series, StatementResult, plain};
 pub struct Column {
     is_terminal: bool,
     writer: Tabwriter,
-    /// The head of the last series that had its head shown: a chunk that goes on with it shows none.
+    /// The last series header printed. A chunk that continues this series does not repeat it.
     previous: Series,
     results: usize,
 }
@@ -78,7 +78,7 @@ fn head(series: &Series, is_later: bool, text: &mut String) {
     }
     text.push_str(&series.columns.join("\t"));
     text.push('\n');
-    // As wide as the name's bytes, not its characters.
+    // Like `influx`, use one dash per byte of the name, not per character.
     let dashes: Vec<String> = series.columns.iter().map(|column| "-".repeat(column.len())).collect();
     text.push_str(&dashes.join("\t"));
     text.push('\n');

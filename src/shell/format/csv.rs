@@ -1,5 +1,5 @@
-//! `influx`'s `csv`: a header per series, with `name` and `tags` as columns, and fields quoted as Go's `encoding/csv`
-//! quotes them.
+//! The `csv` format of `influx`. Each series has a header row that includes `name` and `tags` columns.
+//! Quoting matches Go's `encoding/csv`.
 
 use std::io::{self, Write};
 
@@ -53,7 +53,8 @@ impl Csv {
     }
 }
 
-/// `influx` joins a row by tabs before it splits it again: a tab within a value ends a field.
+/// Writes one record. A tab inside a value ends the field, because `influx` joins each row with tabs and then
+/// splits it again.
 fn record(fields: &[&str], out: &mut dyn Write) -> io::Result<()> {
     for (at, field) in fields.iter().flat_map(|field| field.split('\t')).enumerate() {
         if at > 0 {

@@ -1,8 +1,8 @@
-//! Text that may not steer a terminal: control characters shown by what they are.
+//! Escapes control characters so that data cannot inject terminal control sequences.
 
 use std::borrow::Cow;
 
-/// The text with control characters as escapes, for formats that people read.
+/// Replaces control characters with backslash escapes, for human-readable formats.
 pub fn visible(text: &str) -> Cow<'_, str> {
     if !text.contains(char::is_control) {
         return Cow::Borrowed(text);

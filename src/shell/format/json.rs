@@ -1,4 +1,4 @@
-//! `influx`'s `json`: the whole answer as one document, written as Go's `encoding/json` writes it.
+//! The `json` format of `influx`: the entire response as one document, encoded like Go's `encoding/json`.
 
 use std::io::{self, Write};
 
@@ -131,7 +131,7 @@ impl Writer {
     }
 }
 
-/// The commas and line breaks of an object or array.
+/// Writes the brackets, commas and line breaks of an object or array.
 #[derive(Default)]
 struct Items {
     count: usize,
@@ -173,7 +173,7 @@ impl Items {
     }
 }
 
-/// A JSON string as Go writes it, safe to stand in HTML.
+/// Appends a JSON string with the HTML-safe escapes that Go uses.
 pub fn string(text: &str, out: &mut String) {
     out.push('"');
     for char in text.chars() {
@@ -202,9 +202,12 @@ mod tests {
         assert_eq!(
             shown(Format::Json, plain_surroundings(), &CHUNKS),
             concat!(
-                r#"{"results":[{"series":[{"name":"cpu","tags":{"host":"a"},"columns":["time","mean","note"],"values":[[1,1.5,"x,y"],[2,null,"tab\there"]]},"#,
-                r#"{"name":"cpu","tags":{"host":"b"},"columns":["time","mean","note"],"values":[[1,20,"\u003c\"q\"\u003e"]],"partial":true}]},"#,
-                r#"{"series":[{"name":"cpu","tags":{"host":"b"},"columns":["time","mean","note"],"values":[[2,3e+21,"|"]]}]}]}"#,
+                r#"{"results":[{"series":[{"name":"cpu","tags":{"host":"a"},"columns":["time","mean","#,
+                r#""note"],"values":[[1,1.5,"x,y"],[2,null,"tab\there"]]},"#,
+                r#"{"name":"cpu","tags":{"host":"b"},"columns":["time","mean","note"],"#,
+                r#""values":[[1,20,"\u003c\"q\"\u003e"]],"partial":true}]},"#,
+                r#"{"series":[{"name":"cpu","tags":{"host":"b"},"columns":["time","mean","note"],"#,
+                r#""values":[[2,3e+21,"|"]]}]}]}"#,
                 "\n"
             )
         );
@@ -218,9 +221,12 @@ mod tests {
     fn pretty_is_indented_by_four() {
         let surroundings = Surroundings { pretty: true, ..plain_surroundings() };
         let text = r#"{"results":[{},{"series":[{"name":"m","columns":["v"],"values":[[1]]}]}]}"#;
-        let want = "{\n    \"results\": [\n        {},\n        {\n            \"series\": [\n                {\n                    \
-                    \"name\": \"m\",\n                    \"columns\": [\n                        \"v\"\n                    ],\n                    \
-                    \"values\": [\n                        [\n                            1\n                        ]\n                    ]\n                \
+        let want = "{\n    \"results\": [\n        {},\n        {\n            \"series\": \
+            [\n                {\n                    \
+                    \"name\": \"m\",\n                    \"columns\": [\n                        \
+                    \"v\"\n                    ],\n                    \
+                    \"values\": [\n                        [\n                            \
+                    1\n                        ]\n                    ]\n                \
                     }\n            ]\n        }\n    ]\n}\n";
         assert_eq!(shown(Format::Json, surroundings, &[text]), want);
     }

@@ -1,5 +1,6 @@
-//! Rows as lines that can be written again. JSON does not tell an integer from a float, nor a tag from a string field:
-//! the measurement's schema does. A number of a column the schema does not know (a mean, say) is a float.
+//! Formats rows as line protocol. JSON does not distinguish integers from floats or tags from string fields,
+//! so the types come from the measurement's schema. Numeric columns that are not in the schema, such as
+//! `mean`, are written as floats.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
@@ -10,15 +11,15 @@ use super::Formatter;
 use crate::line_protocol::format::{put_field_key, put_measurement, put_string, put_tag};
 use crate::shell::answer::{Answer, Series};
 
-/// What is known of a measurement.
+/// The tag keys and integer fields of a measurement.
 #[derive(Debug, Clone, Default)]
 pub struct Schema {
     pub tag_keys: HashSet<String>,
-    /// The letter after a number of this field: `i` or `u`.
+    /// Maps each integer field to its line protocol suffix, `i` or `u`.
     pub integers: HashMap<String, char>,
 }
 
-/// Looks a measurement up.
+/// Returns the schema of the named measurement.
 pub type SchemaSource = Box<dyn FnMut(&str) -> Schema>;
 
 pub struct LineProtocol {
@@ -26,7 +27,7 @@ pub struct LineProtocol {
     schemas: HashMap<String, Schema>,
 }
 
-/// Measurements whose schema is remembered at once.
+/// Maximum number of cached schemas. The cache is cleared when it is full.
 const SCHEMAS_MAX: usize = 1_000;
 
 impl LineProtocol {
@@ -35,9 +36,9 @@ impl LineProtocol {
     }
 
     fn series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
-        // Answers about the server itself (SHOW …) have no time and are no points.
+        // Results without timestamps, such as those of `SHOW`, cannot be written as points.
         let Some(time_at) = series.columns.iter().position(|column| column == "time") else {
-            return writeln!(out, "# {}: no column \"time\", so its rows are no points", series.name);
+            return writeln!(out, "# {}: skipped because it has no \"time\" column", series.name);
         };
         if self.schemas.len() >= SCHEMAS_MAX {
             self.schemas.clear();
@@ -58,7 +59,7 @@ impl LineProtocol {
     }
 }
 
-/// Appends a row's line; `false` if the row has no field.
+/// Appends a row as line protocol. Returns `false` if the row has no fields.
 fn put_row(series: &Series, schema: &Schema, row: &[Value], time_at: usize, line: &mut Vec<u8>) -> bool {
     put_measurement(line, series.name.as_bytes());
     let is_tag = |column: &str| schema.tag_keys.contains(column) && !series.tags.contains_key(column);
@@ -122,8 +123,9 @@ mod tests {
             tag_keys: ["host".to_owned()].into(),
             integers: [("n".to_owned(), 'i'), ("u".to_owned(), 'u')].into(),
         });
-        let text = r#"{"results":[{"series":[{"name":"a b","columns":["time","host","n","u","s","ok","v"],"values":[
-            [5,"x y",3,4,"q\"q",true,1.5],[6,"z",null,null,null,null,null],[7,null,1,null,null,null,2]]}]}]}"#;
+        let text = r#"{"results":[{"series":[{"name":"a b","columns":["time","host","n","u","s","ok",
+            "v"],"values":[[5,"x y",3,4,"q\"q",true,1.5],[6,"z",null,null,null,null,null],
+            [7,null,1,null,null,null,2]]}]}]}"#;
         assert_eq!(
             shown(Format::Line, Surroundings { schema: Some(source), ..plain_surroundings() }, &[text]),
             "a\\ b,host=x\\ y n=3i,u=4u,s=\"q\\\"q\",ok=true,v=1.5 5\na\\ b n=1i,v=2 7\n"
@@ -135,7 +137,7 @@ mod tests {
         let text = r#"{"results":[{"series":[{"name":"databases","columns":["name"],"values":[["d"]]}]}]}"#;
         assert_eq!(
             shown(Format::Line, plain_surroundings(), &[text]),
-            "# databases: no column \"time\", so its rows are no points\n"
+            "# databases: skipped because it has no \"time\" column\n"
         );
     }
 }

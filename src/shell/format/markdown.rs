@@ -1,4 +1,4 @@
-//! A Markdown table per measurement, tags as columns.
+//! Formats each measurement as a Markdown table, with tags as columns.
 
 use std::io::{self, Write};
 
@@ -8,7 +8,7 @@ use crate::shell::answer::Answer;
 
 #[derive(Default)]
 pub struct Markdown {
-    /// Name and columns of the table that is open.
+    /// The name and columns of the table being written.
     open: Option<(String, Vec<String>)>,
 }
 
@@ -62,7 +62,8 @@ mod tests {
     fn series_of_a_measurement_share_a_table() {
         assert_eq!(
             shown(Format::Markdown, plain_surroundings(), &CHUNKS),
-            "**cpu**\n\n| time | host | mean | note |\n|---|---|---|---|\n| 1 | a | 1.5 | x,y |\n| 2 | a |  | tab\\there |\n\
+            "**cpu**\n\n| time | host | mean | note |\n|---|---|---|---|\n| 1 | a | 1.5 | x,y |\n\
+             | 2 | a |  | tab\\there |\n\
              | 1 | b | 20 | <\"q\"> |\n| 2 | b | 3e+21 | \\| |\n"
         );
     }

@@ -1,9 +1,9 @@
-//! Answers as text. `column`, `csv` and `json` are byte for byte what `influx` prints; the others are for people and for
-//! other programs.
+//! Output formats for query results. `column`, `csv` and `json` match `influx` byte for byte. The others are
+//! Tidemark extensions.
 //!
-//! A [`Formatter`] takes an answer document by document, as chunks arrive, and ends with `finish`. Those that can
-//! (csv, ndjson, line, markdown, vertical, and table within a chunk) keep nothing; `column` must know all rows to align
-//! them, and `json` is one document.
+//! A [`Formatter`] receives a response one chunk at a time. `csv`, `ndjson`, `line`, `markdown` and
+//! `vertical` stream their output, and `table` buffers one block of rows. `column` buffers all rows to align
+//! them, and `json` buffers them to produce a single document.
 
 mod column;
 mod csv;
@@ -37,7 +37,7 @@ pub enum Format {
     Markdown,
 }
 
-/// Every format with its name, in the order help shows them.
+/// All formats and their names, in the order that help lists them.
 pub const FORMATS: [(&str, Format); 8] = [
     ("column", Format::Column),
     ("csv", Format::Csv),
@@ -58,28 +58,28 @@ impl Format {
         FORMATS.iter().find(|&&(_, format)| format == self).map_or("", |&(name, _)| name)
     }
 
-    /// The answer is as long as its rows, and rows are what is read: worth a pager.
+    /// Returns whether the format is meant for reading on screen, and so may use the pager.
     pub fn is_for_people(self) -> bool {
         matches!(self, Self::Column | Self::Table | Self::Vertical | Self::Markdown)
     }
 }
 
-/// Turns an answer into text.
+/// Renders a query response as text.
 pub trait Formatter {
     fn answer(&mut self, answer: Answer, out: &mut dyn Write) -> io::Result<()>;
 
-    /// After the last document.
+    /// Writes any buffered output. Call it after the last chunk.
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()>;
 }
 
-/// What a formatter may need beyond the answer.
+/// Settings and terminal properties that formatters depend on.
 pub struct Surroundings {
     pub pretty: bool,
-    /// Columns of the terminal; `None` when the text goes elsewhere.
+    /// The terminal width in columns, or `None` if the output is not a terminal.
     pub width: Option<usize>,
-    /// Colours and box lines are welcome.
+    /// True if the output may use colors and box-drawing characters.
     pub is_terminal: bool,
-    /// Names and types of a measurement's fields, for line protocol.
+    /// Looks up tag keys and field types for the `line` format.
     pub schema: Option<SchemaSource>,
 }
 
@@ -96,7 +96,7 @@ pub fn formatter(format: Format, surroundings: Surroundings) -> Box<dyn Formatte
     }
 }
 
-/// Messages of the server, in the words of `influx`.
+/// Prints the server's messages as `influx` does.
 fn messages(answer: &Answer, out: &mut dyn Write) -> io::Result<()> {
     for message in answer.results.iter().flat_map(|result| &result.messages) {
         writeln!(out, "{}: {}.", message.level, message.text)?;
@@ -104,7 +104,7 @@ fn messages(answer: &Answer, out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-/// Tags as further columns before those of the series: names, and the values that every row begins with.
+/// Returns the column names with the tag keys inserted, and the corresponding tag values.
 fn widened(series: &Series) -> (Vec<String>, Vec<String>) {
     let tags = series.sorted_tags();
     // Time stays the first column.
@@ -114,7 +114,7 @@ fn widened(series: &Series) -> (Vec<String>, Vec<String>) {
     (columns, tags.iter().map(|(_, value)| (*value).to_owned()).collect())
 }
 
-/// A row with the tags' values in their place.
+/// Returns the cells of a row, with the tag values inserted after the time column.
 fn widened_row(series: &Series, row: &[serde_json::Value], tags: &[String]) -> Vec<String> {
     let at = usize::from(series.columns.first().is_some_and(|first| first == "time")).min(row.len());
     let mut cells: Vec<String> = row[..at].iter().map(plain).collect();
@@ -127,10 +127,14 @@ fn widened_row(series: &Series, row: &[serde_json::Value], tags: &[String]) -> V
 pub(super) mod tests {
     use super::*;
 
-    /// An answer of two chunks: grouped series, a null, and text with everything that needs care.
+    /// A two-chunk response with grouped series, a null, and strings that need escaping.
     pub const CHUNKS: [&str; 2] = [
-        r#"{"results":[{"statement_id":0,"series":[{"name":"cpu","tags":{"host":"a"},"columns":["time","mean","note"],"values":[[1,1.5,"x,y"],[2,null,"tab\there"]]},{"name":"cpu","tags":{"host":"b"},"columns":["time","mean","note"],"values":[[1,20,"<\"q\">"]],"partial":true}],"partial":true}]}"#,
-        r#"{"results":[{"statement_id":0,"series":[{"name":"cpu","tags":{"host":"b"},"columns":["time","mean","note"],"values":[[2,3e+21,"|"]]}]}]}"#,
+        r#"{"results":[{"statement_id":0,"series":[{"name":"cpu","tags":{"host":"a"},"columns":["time",
+            "mean","note"],"values":[[1,1.5,"x,y"],[2,null,"tab\there"]]},{"name":"cpu",
+            "tags":{"host":"b"},"columns":["time","mean","note"],"values":[[1,20,"<\"q\">"]],
+            "partial":true}],"partial":true}]}"#,
+        r#"{"results":[{"statement_id":0,"series":[{"name":"cpu","tags":{"host":"b"},"columns":["time",
+            "mean","note"],"values":[[2,3e+21,"|"]]}]}]}"#,
     ];
 
     pub fn shown(format: Format, surroundings: Surroundings, documents: &[&str]) -> String {

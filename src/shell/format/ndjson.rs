@@ -1,4 +1,5 @@
-//! A JSON object per row and line, for `jq` and its like: the measurement as `name`, tags, then the columns.
+//! Newline-delimited JSON for tools such as `jq`. Each row is an object that holds the measurement as `name`,
+//! then the tags, then the columns.
 
 use std::io::{self, Write};
 
@@ -24,7 +25,7 @@ impl Formatter for Ndjson {
                 json_string(&series.name, &mut start);
             }
             for (key, value) in series.sorted_tags() {
-                // A column of the same name says the same or more.
+                // A column takes precedence over a tag with the same name.
                 if !series.columns.iter().any(|column| column == key) {
                     member(&mut start, key);
                     json_string(value, &mut start);

@@ -1,6 +1,8 @@
-//! A table per measurement, tags as columns, numbers to the right; rows that are wider than the terminal are shown
-//! vertically. A table is laid out in blocks of rows, so that a long one needs no memory for all of it: columns may grow
-//! from one block to the next, never shrink.
+//! Formats each measurement as a table, with tags as columns and numbers aligned right. Rows that are wider
+//! than the terminal are shown vertically.
+//!
+//! Rows are laid out in blocks to bound memory use. Columns can grow from one block to the next, but never
+//! shrink.
 
 use std::io::{self, Write};
 
@@ -11,14 +13,14 @@ use super::vertical::Vertical;
 use super::{Formatter, messages, widened, widened_row};
 use crate::shell::answer::{Answer, Series};
 
-/// Narrower than this, a column of a table that is too wide for its terminal is not worth reading.
+/// Tables up to this width never switch to the vertical layout.
 const WIDTH_MIN: usize = 20;
 
-/// Rows that are laid out together.
+/// Number of rows that are buffered and aligned together.
 const BLOCK_ROWS: usize = 1_000;
 
 pub struct Table {
-    /// Of the terminal.
+    /// The terminal width in columns.
     width: Option<usize>,
     lines: &'static Lines,
     open: Option<Open>,
@@ -33,11 +35,11 @@ struct Open {
     widths: Vec<usize>,
     is_number: Vec<bool>,
     has_head: bool,
-    /// Not written yet.
+    /// Rows that have not been written yet.
     block: Vec<Vec<String>>,
 }
 
-/// What boxes are drawn with.
+/// The characters that draw table borders.
 struct Lines {
     horizontal: &'static str,
     vertical: &'static str,
@@ -114,7 +116,7 @@ impl Table {
         Ok(())
     }
 
-    /// Ends the table that is open.
+    /// Writes the remaining rows of the current table.
     fn close(&mut self, out: &mut dyn Write) -> io::Result<()> {
         match self.open.take() {
             Some(mut open) => self.block(&mut open, out),
@@ -180,7 +182,8 @@ mod tests {
     fn numbers_stand_to_the_right_and_tags_are_columns() {
         assert_eq!(
             shown(Format::Table, plain_surroundings(), &CHUNKS[..1]),
-            "cpu\n time | host | mean | note\n------+------+------+-----------\n    1 | a    |  1.5 | x,y\n    2 | a    |      | tab\\there\n    \
+            "cpu\n time | host | mean | note\n------+------+------+-----------\n    \
+             1 | a    |  1.5 | x,y\n    2 | a    |      | tab\\there\n    \
              1 | b    |   20 | <\"q\">\n(3 rows)\n"
         );
     }

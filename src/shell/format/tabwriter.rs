@@ -1,15 +1,18 @@
-//! Columns as Go's `text/tabwriter` aligns them, which is how `influx` prints: a cell is as wide as the widest cell of
-//! its block of lines that follow each other and have a cell in that place; the last cell of a line counts for nothing.
+//! Aligns columns like Go's `text/tabwriter`, which `influx` uses. A column block is a run of consecutive
+//! lines that have a cell in that column, and it is as wide as its widest cell. The last cell of a line is
+//! not part of any column.
 
 use std::io::{self, Write};
 
-/// Blanks between two columns.
+/// Number of spaces between columns.
 const PADDING: usize = 1;
 
-/// Columns that are aligned; the recursion goes as deep. Those beyond follow each other with a blank between them.
+/// Maximum number of aligned columns, which bounds the recursion depth. Further columns are separated by one
+/// space.
 const COLUMNS_MAX: usize = 1_000;
 
-/// Lines waiting to be aligned. A line of one cell divides blocks, so that all before it is written.
+/// Buffers lines until they can be aligned. A line with a single cell ends all column blocks and flushes the
+/// buffer.
 #[derive(Default)]
 pub struct Tabwriter {
     lines: Vec<Vec<Cell>>,
@@ -22,7 +25,7 @@ struct Cell {
 }
 
 impl Tabwriter {
-    /// Takes text in which tabs end cells and line feeds end lines.
+    /// Appends text in which tabs terminate cells and line feeds terminate lines.
     pub fn write(&mut self, text: &str, out: &mut dyn Write) -> io::Result<()> {
         for char in text.chars() {
             match char {
@@ -52,7 +55,7 @@ impl Tabwriter {
         }
     }
 
-    /// Writes all lines that are whole.
+    /// Aligns and writes all complete lines.
     pub fn flush(&mut self, out: &mut dyn Write) -> io::Result<()> {
         let mut lines = std::mem::take(&mut self.lines);
         if let Some(last) = lines.pop()

@@ -1,4 +1,4 @@
-//! A line per value, for rows too wide to stand beside each other.
+//! Prints one value per line, for rows that are too wide for a table.
 
 use std::io::{self, Write};
 
@@ -37,7 +37,7 @@ impl Vertical {
             .try_for_each(|row| self.row(&series.name, &columns, &widened_row(series, row, &tags), out))
     }
 
-    /// A row under its number and its measurement's name.
+    /// Writes a row under a title that shows its number and measurement.
     pub fn row(
         &mut self,
         name: &str,
@@ -67,7 +67,8 @@ mod tests {
     fn a_line_per_value() {
         let text = shown(Format::Vertical, plain_surroundings(), &CHUNKS);
         assert!(text.starts_with(
-            "-[ 1 ]- cpu\ntime | 1\nhost | a\nmean | 1.5\nnote | x,y\n-[ 2 ]- cpu\ntime | 2\nhost | a\nmean |\n"
+            "-[ 1 ]- cpu\ntime | 1\nhost | a\nmean | 1.5\nnote | x,y\n-[ 2 ]- cpu\ntime | 2\nhost | a\n\
+             mean |\n"
         ));
         assert!(text.ends_with("-[ 4 ]- cpu\ntime | 2\nhost | b\nmean | 3e+21\nnote | |\n"));
     }

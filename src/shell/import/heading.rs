@@ -1,20 +1,19 @@
-//! The headings of an export: comments that say what the lines below them are.
+//! The headings of an import file: special comments that describe the lines after them.
 
-/// What follows.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Heading {
-    /// Statements: `# DDL`.
+    /// `# DDL`: statements follow.
     Definitions,
-    /// Line protocol: `# DML`.
+    /// `# DML`: line protocol follows.
     Lines,
-    /// Line protocol, for this database: `# CONTEXT-DATABASE: name`.
+    /// `# CONTEXT-DATABASE: name`: line protocol for this database follows.
     Database(String),
-    /// As above, for this retention policy: `# CONTEXT-RETENTION-POLICY: name`.
+    /// `# CONTEXT-RETENTION-POLICY: name`: line protocol for this retention policy follows.
     Policy(String),
 }
 
 impl Heading {
-    /// As people write them: in any case of letters, with any blanks.
+    /// Parses a heading, ignoring case and surrounding whitespace.
     pub fn of(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line.trim_ascii().strip_prefix(b"#")?).ok()?.trim();
         let (word, name) =

@@ -1,7 +1,8 @@
-//! The lines of a file as the server counts them: a text of a field may go on over many.
+//! Splits a file into logical lines as the server does. A string field can span several physical lines.
 //!
-//! A quote that is never closed must not take the rest of the file with it. So what went on beyond its first line is
-//! taken for one line only if it is a point; else its first line stands alone, and the next one begins behind it.
+//! An unterminated quote must not consume the rest of the file. Several physical lines are therefore joined
+//! only if they form a valid point. Otherwise the first one is returned alone, and reading continues with the
+//! second.
 
 use std::io;
 
@@ -12,21 +13,21 @@ use crate::line_protocol::{
     ends_surely,
 };
 
-/// A text of a field that is longer is taken for one whose quote was never closed.
+/// A string field longer than this is treated as unterminated.
 const TEXT_BYTES_MAX: usize = 4 << 20;
 
-/// What is next in a file.
+/// Whether a line can safely share a batch with the lines after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Whatever it says, it does not reach into what follows.
+    /// The line, valid or not, does not affect how the next one is parsed.
     Line,
-    /// It has an open quote, or a backslash at its end: what follows must not be sent behind it.
+    /// The line has an open quote or a trailing backslash, so no line may follow it in a request.
     Open,
 }
 
 pub struct Lines {
     source: Source,
-    /// Lines with their ends, read and, from `start` on, not given yet.
+    /// Lines read from the source, with their terminators. Bytes from `start` on are not yet consumed.
     read: Vec<u8>,
     start: usize,
     is_over: bool,
@@ -37,7 +38,7 @@ impl Lines {
         Self { source, read: Vec::new(), start: 0, is_over: false }
     }
 
-    /// Bytes of text up to the end of the last line.
+    /// Returns the offset in the decoded text of the end of the last line returned.
     pub fn offset(&self) -> u64 {
         self.source.offset - self.ahead().len() as u64
     }
@@ -46,13 +47,13 @@ impl Lines {
         &self.source
     }
 
-    /// The next line with its end; `None` at the end of the file.
+    /// Reads the next line, including its terminator, into `line`. Returns `None` at the end of the file.
     pub fn next(&mut self, line: &mut Vec<u8>) -> io::Result<Option<Kind>> {
         line.clear();
         if self.ahead().is_empty() && !self.read_on()? {
             return Ok(None);
         }
-        // Concatenated files have a mark at the start of each, often before a heading.
+        // Concatenated files may each start with a byte order mark, often before a heading.
         while self.ahead().starts_with(BYTE_ORDER_MARK) {
             self.start += BYTE_ORDER_MARK.len();
         }
@@ -69,7 +70,8 @@ impl Lines {
         Ok(Some(kind))
     }
 
-    /// Where the line ends that the bytes ahead begin with, reading on as far as it must; `None` if it has no end.
+    /// Returns the end of the next logical line, reading more input as needed, or `None` if the line is
+    /// unterminated.
     fn end_of_line(&mut self) -> io::Result<Option<usize>> {
         let (mut scan, mut at) = (LineEnd::default(), 0);
         loop {
@@ -80,7 +82,7 @@ impl Lines {
             }
             at = ahead.len();
             if at > TEXT_BYTES_MAX || !self.read_on()? {
-                // The last line needs no newline, and hides nothing.
+                // The last line needs no newline, because there is no later line that it could consume.
                 let is_whole = self.is_over && !scan.is_quoted();
                 return Ok(is_whole.then_some(at));
             }
@@ -104,7 +106,7 @@ impl Lines {
         self.start += end;
     }
 
-    /// Reads one more line of the file; `false` at its end.
+    /// Buffers one more physical line. Returns `false` at the end of the file.
     fn read_on(&mut self) -> io::Result<bool> {
         if 2 * self.start >= self.read.len() {
             self.read.drain(..std::mem::take(&mut self.start));
@@ -114,7 +116,7 @@ impl Lines {
     }
 }
 
-/// Whether the first quote in a line can be the end of a text: a delimiter follows it.
+/// Returns `false` if the first unescaped quote cannot close a string field because no delimiter follows it.
 fn may_close(line: &[u8]) -> bool {
     let mut at = 0;
     while let Some(found) = memchr::memchr2(b'"', b'\\', &line[at..]) {
@@ -127,12 +129,13 @@ fn may_close(line: &[u8]) -> bool {
     true
 }
 
-/// Whether bytes are one good point of line protocol.
+/// Returns whether `line` is exactly one valid point.
 pub fn is_point(line: &[u8]) -> bool {
     check_point(line).is_ok()
 }
 
-/// Explains why a line is neither a point nor a statement. It is not quoted, as it may hold a password.
+/// Explains why a line is neither a point nor a statement. The message omits the line, which may contain a
+/// password.
 pub fn explain_unknown_format(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
     let format = match text.trim_start() {
@@ -149,13 +152,13 @@ pub fn explain_unknown_format(line: &[u8]) -> String {
     )
 }
 
-/// Returns the reason why bytes are not exactly one point.
+/// Checks that `line` is exactly one valid point, and returns the reason if it is not.
 fn check_point(line: &[u8]) -> Result<(), String> {
     #[derive(Default)]
     struct Count(u32);
     impl Sink for Count {
         fn point(&mut self, point: &Point<'_>) -> Flow {
-            // Rows of one line have its number.
+            // All points from one line share its line number.
             self.0 = self.0.max(point.line + 1);
             Flow::Continue
         }
@@ -170,7 +173,7 @@ fn check_point(line: &[u8]) -> Result<(), String> {
         None if is_one_point => Ok(()),
         errors => {
             let reason = errors.as_deref().and_then(|errors| errors.rsplit_once("': "));
-            Err(reason.map_or("not one point", |(_, reason)| reason).to_owned())
+            Err(reason.map_or("expected exactly one point", |(_, reason)| reason).to_owned())
         }
     }
 }

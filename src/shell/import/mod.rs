@@ -1,13 +1,13 @@
-//! `-import`: an export of `influx_inspect`, or any file of line protocol under `influx`'s two headings.
+//! Implements `-import`, which loads an `influx_inspect` export or any other line protocol file.
 //!
-//! 1. [`source`] reads a plain or gzip file, [`lines`] finds where its lines end, and both know how far they are;
-//! 2. statements up to `# DML` are run, lines behind it are gathered into batches per database and policy; a file without
-//!    headings is one of lines, for the database of the command line;
-//! 3. a batch is written, again and again while the server is full or away;
-//! 4. what the server refuses is told, or with `-rejects` looked for line by line and kept in [`rejects`];
-//! 5. with `-resume`, [`resume`] remembers after every batch how far everything is acknowledged.
+//! 1. [`source`] decodes a plain or gzip file, and [`lines`] splits it into lines. Both track the offset.
+//! 2. Statements before `# DML` are executed. Later lines are batched by database and retention policy. A
+//!    file without headings is treated as line protocol for the `-database` flag.
+//! 3. Each batch is written, with retries while the server is overloaded or unreachable.
+//! 4. A rejected batch is logged. With `-rejects`, it is bisected and the bad lines are saved by [`rejects`].
+//! 5. With `-resume`, [`resume`] saves the acknowledged position after every batch.
 //!
-//! A line is written at least once: writing a point twice changes nothing.
+//! Delivery is at least once, which is safe because writing a point again is idempotent.
 
 mod heading;
 mod lines;
@@ -37,55 +37,55 @@ use resume::Position;
 use source::Source;
 use statements::{Outcome, Statements};
 
-/// Lines of a batch, as in `influx`.
+/// Maximum number of lines in a batch, as in `influx`.
 const BATCH_LINES: usize = 5_000;
-/// A batch of long lines is sent earlier: servers limit bodies.
+/// A batch is sent early once it reaches this size, because servers limit request bodies.
 const BATCH_BYTES: usize = 8 << 20;
-/// A line of status after so many lines, as in `influx`.
+/// Number of lines between status messages, as in `influx`.
 const STATUS_LINES: u64 = 100_000;
-/// How often a batch is tried while the server is full or away, and the first and longest pauses between.
+/// Maximum number of attempts per batch while the server is overloaded or unreachable.
 const TRIES_MAX: u32 = 12;
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 type Result<T = ()> = std::result::Result<T, String>;
 
-/// One per process.
+/// The state of a running import.
 struct Import<'a> {
     connection: &'a Connection,
     interrupt: &'a Interrupt,
     to: WriteTo,
     points_per_second: u64,
     rejects: Option<Rejects>,
-    /// How far everything is acknowledged.
+    /// The progress that the server has acknowledged.
     position: Position,
     resume_path: Option<std::path::PathBuf>,
     batch: Batch,
     statements: Statements,
-    /// The file has had a `# DDL` heading or a statement.
+    /// True once a `# DDL` heading or a statement has been read.
     has_statements: bool,
-    /// Take lines that are no UTF-8.
+    /// True if lines that are not valid UTF-8 are accepted (`-raw`).
     is_raw: bool,
     started: Instant,
     last_write: Instant,
     bar: Option<ProgressBar>,
-    /// Points that the saved position counts.
+    /// Number of points processed when the position was last saved.
     points_saved: u64,
-    /// Points of the import that is resumed.
+    /// Number of points inserted before this import was resumed.
     inserted_before: u64,
 }
 
-/// Lines, each with a newline.
+/// Newline-terminated lines for one write request.
 #[derive(Default)]
 struct Batch {
     bytes: Vec<u8>,
-    /// Where each line ends: a text may have newlines of its own.
+    /// The end offset of each line. Newlines do not suffice, because string fields can contain them.
     ends: Vec<usize>,
 }
 
 impl Batch {
     fn add(&mut self, line: &[u8]) {
-        // InfluxDB takes a carriage return for a part of the line.
+        // Strip carriage returns, which InfluxDB treats as part of the line.
         let end = line.iter().rposition(|byte| !matches!(byte, b'\r' | b'\n')).map_or(0, |last| last + 1);
         self.bytes.extend_from_slice(&line[..end]);
         self.bytes.push(b'\n');
@@ -98,7 +98,7 @@ impl Batch {
     }
 }
 
-/// Imports the file that the flags name.
+/// Imports the file given by `-path`.
 pub fn run(session: &Session, flags: &Flags) -> Result {
     if flags.path.is_empty() {
         return Err("file argument required".to_owned());
@@ -107,7 +107,7 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     let path = Path::new(&flags.path);
     let is_stdin = flags.path == "-";
     if flags.resume && is_stdin {
-        return Err("standard input cannot be resumed".to_owned());
+        return Err("cannot use -resume when importing from standard input".to_owned());
     }
     let identity =
         if is_stdin { None } else { Some(resume::identity(path).map_err(|error| named(path, &error))?) };
@@ -125,7 +125,7 @@ pub fn run(session: &Session, flags: &Flags) -> Result {
     let rejects = match flags.rejects.as_str() {
         "" => None,
         name if is_same_file(Path::new(name), if is_stdin { Path::new("/dev/stdin") } else { path }) => {
-            return Err(format!("{name} is the file being imported: name another one with -rejects"));
+            return Err(format!("{name} is the file being imported: choose a different -rejects path"));
         }
         name => Some(
             Rejects::open(Path::new(name), position.offset > 0)
@@ -180,7 +180,7 @@ fn named(path: &Path, error: &io::Error) -> String {
 
 impl Import<'_> {
     fn all(&mut self, lines: &mut Lines, is_resumable: bool) -> Result {
-        let reading = |error: io::Error| format!("reading the file: {error}");
+        let reading = |error: io::Error| format!("failed to read the import file: {error}");
         let mut line = Vec::new();
         loop {
             let Some(kind) = lines.next(&mut line).map_err(reading)? else { return self.write_batch() };
@@ -192,7 +192,7 @@ impl Import<'_> {
                 return Err(trouble);
             }
             if let Some(heading) = Heading::of(&line) {
-                // Lines before belong to what was said before.
+                // Flush first, because the buffered lines belong to the previous heading.
                 self.write_batch()?;
                 self.follow(heading);
             } else if !matches!(line.trim_ascii_start().first(), None | Some(b'#')) {
@@ -213,17 +213,14 @@ impl Import<'_> {
         }
     }
 
-    /// Why a line cannot be what the file's author sees.
+    /// Returns an error message if the line has an unsupported encoding or line terminator.
     fn trouble(&self, line: &[u8]) -> Option<String> {
         if !self.is_raw && std::str::from_utf8(line).is_err() {
             let told = text::not_utf8(self.position.lines + 1, line);
-            return Some(format!("{told}, or take its bytes as they are with -raw"));
+            return Some(format!("{told}, or use -raw to import the bytes unchanged"));
         }
         let is_joined = !self.position.is_dml && line.trim_ascii().contains(&b'\r') && !lines::is_point(line);
-        is_joined.then(|| {
-            "the lines of the file end with carriage returns alone: convert it with `tr '\\r' '\\n'`"
-                .to_owned()
-        })
+        is_joined.then(|| "the file uses CR line endings; convert it with `tr '\\r' '\\n'`".to_owned())
     }
 
     fn follow(&mut self, heading: Heading) {
@@ -236,15 +233,16 @@ impl Import<'_> {
         }
     }
 
-    /// Whether a line in the place of statements is one of line protocol: then the file has no headings.
+    /// Switches to the DML section and returns `true` if a line where a statement is expected is line
+    /// protocol, as in a file without headings.
     fn begins_lines(&mut self, line: &[u8]) -> Result<bool> {
         if parse_query(&String::from_utf8_lossy(line), &Parameters::new()).is_ok() || !lines::is_point(line) {
             return Ok(false);
         }
         if self.to.database.is_empty() {
             return Err(format!(
-                "line {} is line protocol, and nothing says for which database: name it with -database, or write `# DML` and \
-                 `# CONTEXT-DATABASE: name` above it",
+                "line {} is line protocol, but no database is selected: use -database, or add `# \
+                 DML` and `# CONTEXT-DATABASE: name` above it",
                 self.position.lines + 1
             ));
         }
@@ -257,13 +255,13 @@ impl Import<'_> {
             self.batch.add(line);
             return Ok(());
         }
-        // Alone, it takes no other line with it.
+        // Send an unterminated line alone, so that it cannot consume other lines.
         self.write_batch()?;
         self.batch.add(line);
         self.write_batch()
     }
 
-    /// Everything up to here is with the server.
+    /// Records that the server has acknowledged every line read so far.
     fn acknowledged(&mut self, lines: &Lines, is_resumable: bool) -> Result {
         self.position.offset = lines.offset();
         self.position.acknowledged_lines = self.position.lines;
@@ -274,7 +272,7 @@ impl Import<'_> {
             let here = self.position.inserted - self.inserted_before;
             bar.set_message(progress::import_message(here, self.started.elapsed()));
         }
-        // Once a batch, not once a comment.
+        // Save only after a batch, not after every comment line.
         let points = self.position.inserted + self.position.failed;
         if is_resumable && points > self.points_saved {
             self.points_saved = points;
@@ -290,7 +288,8 @@ impl Import<'_> {
         }
     }
 
-    /// Runs a line of statements. A file that begins with anything else has another format and is refused.
+    /// Runs a line of statements. Fails if the file's first line of content is not valid InfluxQL, because
+    /// the file is then in an unsupported format.
     fn definition(&mut self, line: &[u8]) -> Result {
         let (number, text) = (self.position.lines + 1, String::from_utf8_lossy(line));
         if !self.has_statements && parse_query(&text, &Parameters::new()).is_err() {
@@ -337,7 +336,8 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Writes lines; the server's reason if it refuses them. Waits while the server is full or away.
+    /// Writes lines, retrying while the server is overloaded or unreachable. Returns the server's error
+    /// message if it rejects them.
     fn write(&self, lines: &[u8]) -> Result<Option<String>> {
         let mut pause = PAUSE_MIN;
         let mut tries = 0;
@@ -354,14 +354,14 @@ impl Import<'_> {
                 Failure::Refused { message, .. } => return Ok(Some(message.clone())),
             };
             if tries >= TRIES_MAX {
-                return Err(format!("gave up after {tries} tries: {failure}"));
+                return Err(format!("write failed after {tries} attempts: {failure}"));
             }
             self.wait(wait.min(PAUSE_MAX))?;
             pause = (pause * 2).min(PAUSE_MAX);
         }
     }
 
-    /// Halves what was refused until single lines are left. Lines that are good are written on the way.
+    /// Bisects a rejected batch to find the bad lines, writing the valid ones in the process.
     fn look_for_rejects(&mut self, batch: &Batch, reason: String) -> Result {
         let lines = batch.lines();
         let mut open = vec![(lines.as_slice(), reason)];
@@ -369,12 +369,14 @@ impl Import<'_> {
             if let [line] = lines {
                 self.position.failed += 1;
                 if let Some(rejects) = &mut self.rejects {
-                    rejects.add(&self.to, line, &reason).map_err(|error| format!("rejects: {error}"))?;
+                    rejects
+                        .add(&self.to, line, &reason)
+                        .map_err(|error| format!("failed to write the rejects file: {error}"))?;
                 }
                 continue;
             }
             let (first, second) = lines.split_at(lines.len() / 2);
-            // The first half is written first: points of equal times keep their order.
+            // Write the first half first, so that points with equal timestamps stay in order.
             let mut refused = Vec::new();
             for half in [first, second] {
                 match self.write(&half.concat())? {
@@ -387,7 +389,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// `-pps`.
+    /// Sleeps as long as needed to respect `-pps`.
     fn throttle(&mut self) -> Result {
         if self.points_per_second == 0 {
             return Ok(());
@@ -428,13 +430,13 @@ impl Import<'_> {
         }
     }
 
-    /// Tells what was done, and how to go on if not everything was.
+    /// Prints the summary. If the import stopped early, saves the position and explains how to resume.
     fn end(mut self, done: Result, is_resumable: bool) -> Result {
         if let Some(bar) = self.bar.take() {
             bar.finish_and_clear();
         }
         if let Some(rejects) = &mut self.rejects {
-            rejects.flush().map_err(|error| format!("rejects: {error}"))?;
+            rejects.flush().map_err(|error| format!("failed to write the rejects file: {error}"))?;
         }
         let position = &self.position;
         let mut stdout = io::stdout();
@@ -463,9 +465,10 @@ impl Import<'_> {
                 if self.resume_path.is_none() || position.offset == 0 {
                     return Err(error);
                 }
-                self.save().map_err(|unsaved| format!("{error}; the position was not saved: {unsaved}"))?;
+                self.save()
+                    .map_err(|unsaved| format!("{error}; failed to save the resume position: {unsaved}"))?;
                 Err(format!(
-                    "{error}; the same command with -resume goes on after line {}",
+                    "{error}; rerun the command with -resume to continue after line {}",
                     position.acknowledged_lines
                 ))
             }
@@ -473,9 +476,9 @@ impl Import<'_> {
     }
 }
 
-/// A line as Go's logger writes it.
+/// Writes a line in the format of Go's standard logger.
 fn log(out: &mut dyn Write, text: &str) {
     let now = chrono::Local::now().format("%Y/%m/%d %H:%M:%S");
-    // Nobody to tell is no reason to stop an import.
+    // A closed output stream must not stop the import.
     let _ = writeln!(out, "{now} {text}");
 }

@@ -1,4 +1,5 @@
-//! The lines a server refused, each under its reason, in a file that can be imported again.
+//! The `-rejects` file. Each rejected line follows a comment with the reason, so the file can be fixed and
+//! imported again.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -9,12 +10,12 @@ use crate::shell::output_file::OutputKind;
 
 pub struct Rejects {
     file: BufWriter<File>,
-    /// Database and policy of the last line.
+    /// The database and retention policy of the last line written.
     context: Option<(String, String)>,
 }
 
 impl Rejects {
-    /// A file that is there is continued when an import is, else begun anew.
+    /// Opens the file. Appends if the import is being resumed, and truncates otherwise.
     pub fn open(path: &Path, is_continued: bool) -> io::Result<Self> {
         let file = match is_continued {
             true => OutputKind::Rejects.append(path)?,
@@ -40,7 +41,7 @@ impl Rejects {
         if !line.ends_with(b"\n") {
             self.file.write_all(b"\n")?;
         }
-        // Few and precious.
+        // Flush every line, because rejects are rare and must not be lost.
         self.file.flush()
     }
 

@@ -1,5 +1,5 @@
-//! How far an import is, in a file beside the one that is imported. It is replaced as a whole, so that whatever is found
-//! is a state that was true.
+//! Stores the progress of an import in a file next to the input. The file is replaced atomically, so it
+//! always holds a consistent position.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// What makes a file the same one: an import goes on in it only if nobody changed it.
+/// The size and modification time of the input file. An import resumes only if they are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Identity {
     bytes: u64,
@@ -20,14 +20,14 @@ pub struct Identity {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Position {
     pub identity: Identity,
-    /// Bytes of text that are acknowledged.
+    /// Number of acknowledged bytes of decoded text.
     pub offset: u64,
-    /// Lines within them.
+    /// Number of lines before `offset`.
     pub acknowledged_lines: u64,
-    /// Lines that have been read; those not acknowledged are read again.
+    /// Number of lines read. Unacknowledged lines are read again after a resume.
     #[serde(skip)]
     pub lines: u64,
-    /// Behind `# DML`.
+    /// True in the `# DML` section.
     pub is_dml: bool,
     pub database: String,
     pub retention_policy: String,
@@ -43,25 +43,25 @@ pub fn identity(path: &Path) -> io::Result<Identity> {
     Ok(Identity { bytes: metadata.len(), modified_s: metadata.mtime(), modified_ns: metadata.mtime_nsec() })
 }
 
-/// `FILE.resume`.
+/// Returns the path of the resume file, `FILE.resume`.
 pub fn path_beside(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".resume");
     PathBuf::from(name)
 }
 
-/// The position to go on from; the beginning if there is none.
+/// Loads the saved position, or returns the start of the input if none is saved.
 pub fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Position::default()),
         Err(error) => return Err(format!("{}: {error}", path.display())),
     };
-    let mut position: Position =
-        serde_json::from_str(&text).map_err(|error| format!("{} is damaged: {error}", path.display()))?;
+    let mut position: Position = serde_json::from_str(&text)
+        .map_err(|error| format!("resume file {} is corrupt: {error}", path.display()))?;
     if position.identity != *identity {
         return Err(format!(
-            "the file has changed since {} was written; remove that to import all of it",
+            "the file has changed since {} was written; delete the resume file to start over",
             path.display()
         ));
     }
@@ -73,7 +73,7 @@ pub fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
 pub fn save(path: &Path, position: &Position) -> io::Result<()> {
     match File::open(path).map(|file| serde_json::from_reader::<_, Position>(BufReader::new(file))) {
         Ok(Ok(_)) => {}
-        Ok(Err(_)) => return Err(io::Error::other("the file exists and does not hold an import position")),
+        Ok(Err(_)) => return Err(io::Error::other("the file exists and is not a resume file")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
@@ -108,6 +108,6 @@ mod tests {
         fs::write(&file, "xy").unwrap();
         assert!(load(&path, &identity(&file).unwrap()).unwrap_err().starts_with("the file has changed"));
         fs::write(&path, "{").unwrap();
-        assert!(load(&path, &known).unwrap_err().contains("is damaged"));
+        assert!(load(&path, &known).unwrap_err().contains("is corrupt"));
     }
 }

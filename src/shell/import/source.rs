@@ -1,4 +1,4 @@
-//! Lines of a file, plain or gzip, in UTF-8 or UTF-16, with the place each ends at.
+//! Reads lines from a plain or gzip file in UTF-8 or UTF-16, and tracks the offset.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -11,17 +11,16 @@ use flate2::bufread::MultiGzDecoder;
 use crate::line_protocol::encoding::utf16;
 use crate::shell::text::FromUtf16;
 
-/// A longer line is no line protocol.
+/// Maximum line length. A file with longer lines is assumed not to be line protocol.
 const LINE_BYTES_MAX: u64 = 64 << 20;
 
-/// What every gzip file begins with.
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 pub struct Source {
     reader: Reader,
-    /// Bytes of text up to the end of the last line, as UTF-8; for a gzip file, of the text within.
+    /// The end of the last line read, in bytes of decompressed UTF-8 text.
     pub offset: u64,
-    /// Bytes of the file; `None` for standard input.
+    /// The file size in bytes, or `None` for standard input.
     pub total: Option<u64>,
     read: Arc<AtomicU64>,
 }
@@ -31,7 +30,7 @@ enum Reader {
     Other(Box<dyn BufRead>),
 }
 
-/// Counts what is read of the file itself.
+/// Counts the bytes read from the underlying file, before decoding.
 struct Counted<R> {
     inner: R,
     read: Arc<AtomicU64>,
@@ -46,7 +45,8 @@ impl<R: Read> Read for Counted<R> {
 }
 
 impl Source {
-    /// Opens a file; `-` is standard input. A gzip file is known by its first bytes, whatever the flag says.
+    /// Opens a file, or standard input for `-`. Detects gzip from the magic bytes even if `is_compressed` is
+    /// false.
     pub fn open(path: &Path, is_compressed: bool) -> io::Result<Self> {
         let read = Arc::new(AtomicU64::new(0));
         if path == Path::new("-") {
@@ -73,19 +73,19 @@ impl Source {
         Ok(Self { reader, offset: 0, total, read })
     }
 
-    /// Bytes of the file that have been read.
+    /// Returns the number of bytes read from the underlying file.
     pub fn read_bytes(&self) -> u64 {
         self.read.load(Ordering::Relaxed)
     }
 
-    /// Goes on behind this many bytes of text.
+    /// Skips to `offset` in the decoded text.
     pub fn skip_to(&mut self, offset: u64) -> io::Result<()> {
         match &mut self.reader {
             Reader::Plain(file) => {
                 let inner = file.get_mut();
                 inner.inner.seek(SeekFrom::Start(offset))?;
                 inner.read.store(offset, Ordering::Relaxed);
-                // What was looked at for the first bytes is not what follows.
+                // Discard the bytes that were buffered for format detection.
                 let buffered = file.buffer().len();
                 file.consume(buffered);
             }
@@ -100,7 +100,7 @@ impl Source {
         Ok(())
     }
 
-    /// Appends the next line with its end; `false` at the end of the file.
+    /// Appends the next line, including its terminator. Returns `false` at the end of the file.
     pub fn read_line(&mut self, lines: &mut Vec<u8>) -> io::Result<bool> {
         let reader: &mut dyn BufRead = match &mut self.reader {
             Reader::Plain(file) => file,
@@ -118,7 +118,7 @@ impl Source {
     }
 }
 
-/// The same text, in UTF-8.
+/// Wraps the reader in a UTF-8 transcoder if its content is UTF-16.
 fn in_utf8(mut reader: Box<dyn BufRead>) -> io::Result<Box<dyn BufRead>> {
     Ok(match utf16(reader.fill_buf()?) {
         Some(order) => Box::new(BufReader::new(FromUtf16::new(reader, order))),

@@ -12,7 +12,7 @@ use crate::shell::connection::{Ask, Connection, Failure};
 /// The result of a statement that the server has responded to.
 pub enum Outcome {
     Done,
-    /// The target keeps something that it already had, as the message explains.
+    /// The statement was skipped, fully or partly, to preserve existing state. Holds the explanation.
     Kept(String),
     Failed(String),
 }
@@ -62,7 +62,7 @@ impl Statements {
                     "database {database} already exists and is not changed by: {text}"
                 )));
             }
-            // It never changes a policy.
+            // `CREATE DATABASE` is safe to run, because it never changes an existing policy.
             (Err(_), Statement::CreateDatabase(_)) => return execute(connection, text),
             (Err(error), _) => return Ok(Outcome::Failed(error.clone())),
         };
@@ -95,12 +95,12 @@ impl Statements {
             return Ok(failed);
         }
         Ok(Outcome::Kept(format!(
-            "database {database} already exists and keeps its default policy despite: {text}"
+            "database {database} already exists, so its default policy is not changed by: {text}"
         )))
     }
 }
 
-/// Returns the server's response, or the reason why it refused the statement.
+/// Returns the server's response, or its error message if it rejected the statement.
 fn query(connection: &Connection, text: &str) -> Result<Result<Answer, String>, Failure> {
     match connection.query_whole(&Ask { text: text.to_owned(), ..Ask::default() }) {
         Ok(answer) => Ok(answer.first_error().map(str::to_owned).map_or(Ok(answer), Err)),
