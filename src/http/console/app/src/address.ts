@@ -1,4 +1,5 @@
-// All state of a page stands behind the # of its address: it is never sent to the server, and a link holds it.
+// Page state is stored in the URL fragment, so links preserve it and the browser never sends it to the
+// server.
 import { signal } from '@preact/signals'
 
 export type Route = {
@@ -7,16 +8,16 @@ export type Route = {
 const DEFAULTS: Route = { page: 'explore', db: '', rp: '', q: '', from: 'now-1h', to: 'now', refresh: '', view: 'chart', node: '', find: '' }
 const KEYS = ['db', 'rp', 'from', 'to', 'refresh', 'view', 'node', 'find', 'q'] as const
 
-/** What an address behind its # says. */
+/** Parses a URL fragment, using defaults for missing parameters. */
 export function parse(hash: string): Route {
   const [page, rest] = hash.replace(/^#/, '').split('?')
-  const given = new URLSearchParams(rest)
+  const params = new URLSearchParams(rest)
   const route = { ...DEFAULTS, page: page || DEFAULTS.page }
-  for (const key of KEYS) route[key] = given.get(key) ?? DEFAULTS[key]
+  for (const key of KEYS) route[key] = params.get(key) ?? DEFAULTS[key]
   return route
 }
 
-export function print(route: Route): string {
+export function serialize(route: Route): string {
   const parameters = new URLSearchParams()
   for (const key of KEYS) if (route[key] !== DEFAULTS[key]) parameters.set(key, route[key])
   return '#' + route.page + (parameters.size ? '?' + parameters : '')
@@ -26,15 +27,17 @@ export const route = signal(parse(globalThis.location?.hash ?? ''))
 globalThis.addEventListener?.('hashchange', () => (route.value = parse(location.hash)))
 globalThis.addEventListener?.('popstate', () => (route.value = parse(location.hash)))
 
-/** Returns the current address with changes. A retention policy does not follow to another database. */
+/**
+ * Returns the current URL fragment with changes applied. Changing the database resets the retention policy.
+ */
 export function link(change: Partial<Route>): string {
   const { db, rp } = route.value
-  return print({ ...route.value, rp: (change.db ?? db) === db ? rp : '', ...change })
+  return serialize({ ...route.value, rp: (change.db ?? db) === db ? rp : '', ...change })
 }
 
-export function go(change: Partial<Route>, how: 'push' | 'replace' = 'push') {
+export function navigate(change: Partial<Route>, mode: 'push' | 'replace' = 'push') {
   const to = link(change)
   if (to === location.hash) return
-  history[how === 'push' ? 'pushState' : 'replaceState'](null, '', to)
+  history[mode === 'push' ? 'pushState' : 'replaceState'](null, '', to)
   route.value = parse(to)
 }

@@ -1,178 +1,183 @@
-// What the server is asked, and how its answers become series.
+// The HTTP client: sends requests to the server and parses query responses into series.
 import { signal } from '@preact/signals'
 
 /** A bigint is an integer that a number cannot hold exactly. */
 export type Value = number | bigint | string | boolean | null
 export type Series = { statement?: number; name: string; tags?: Record<string, string>; columns: string[]; values: Value[][] }
-export type Answer = { series: Series[]; rows: number; ms: number; bytes: number; isCut: boolean; notes: string[] }
-export class Refused extends Error {
+export type QueryResult = { series: Series[]; rows: number; ms: number; bytes: number; isTruncated: boolean; messages: string[] }
+export class ApiError extends Error {
   constructor(text: string, public status: number) {
     super(text)
   }
 }
 
-/** `Authorization`, kept in this tab alone: a cookie would speak for every page. */
-export const login = signal<string | null>(sessionStorage.getItem('tidemark-login'))
+/**
+ * The `Authorization` header. It is stored per tab because a cookie would also authenticate other pages'
+ * requests.
+ */
+export const authHeader = signal<string | null>(sessionStorage.getItem('tidemark-login'))
 export const needsLogin = signal(false)
-/** The server does not answer. */
-export const isAway = signal(false)
+/** Whether the server is unreachable. */
+export const isOffline = signal(false)
 
-/** What the browser holds of one answer; the rest comes as CSV. */
+/** The most rows loaded from one result. The CSV download has no limit. */
 export const ROWS_MAX = 200_000
-/** Queries sent at a time: browsers have six connections to a server, and "End it" needs one. */
+/**
+ * The most concurrent queries. Browsers open six connections per server, and "Kill query" needs a free one.
+ */
 const QUERIES_MAX = 2
-const AWAY_RETRY_MS = 2000
+const RECONNECT_INTERVAL_MS = 2000
 
-export function basic(user: string, password: string) {
+export function basicAuth(user: string, password: string) {
   const utf8 = new TextEncoder().encode(`${user}:${password}`)
   return 'Basic ' + btoa(String.fromCharCode(...utf8))
 }
 
-/** `path` is relative to the server's root, wherever a proxy has put that. */
+/** Sends a request. `path` is relative to the server's root, which may be behind a proxy's path prefix. */
 export async function send(path: string, init: RequestInit = {}): Promise<Response> {
   const headers = new Headers(init.headers)
   headers.set('X-Tidemark-Console', '1')
-  if (login.value) headers.set('Authorization', login.value)
+  if (authHeader.value) headers.set('Authorization', authHeader.value)
   try {
-    // With credentials, a 401 would open the browser's own dialogue.
-    const reply = await fetch('../' + path, { ...init, headers, credentials: 'omit' })
-    isAway.value = false
-    if (reply.status === 401) needsLogin.value = true
-    return reply
+    // With credentials, a 401 would open the browser's login dialog.
+    const response = await fetch('../' + path, { ...init, headers, credentials: 'omit' })
+    isOffline.value = false
+    if (response.status === 401) needsLogin.value = true
+    return response
   } catch (error) {
     if (init.signal?.aborted) throw error
-    if (!isAway.value) lookForServer()
-    throw new Refused('The server does not answer.', 0)
+    if (!isOffline.value) pollUntilOnline()
+    throw new ApiError('Cannot reach the server.', 0)
   }
 }
 
-function lookForServer() {
-  isAway.value = true
-  const look = setInterval(async () => {
-    const isBack = await fetch('../ping', { credentials: 'omit' }).then(() => true, () => false)
-    if (isBack) isAway.value = false
-    if (!isAway.value) clearInterval(look)
-  }, AWAY_RETRY_MS)
+function pollUntilOnline() {
+  isOffline.value = true
+  const timer = setInterval(async () => {
+    const isOnline = await fetch('../ping', { credentials: 'omit' }).then(() => true, () => false)
+    if (isOnline) isOffline.value = false
+    if (!isOffline.value) clearInterval(timer)
+  }, RECONNECT_INTERVAL_MS)
 }
 
-/** Asks for JSON of the console's own routes. */
-export async function tell<T>(topic: string, init?: RequestInit): Promise<T> {
-  const reply = await send('ui/api/' + topic, init)
-  if (!reply.ok) throw await refusal(reply)
-  return reply.json()
+/** Fetches JSON from an endpoint under `/ui/api/`. Throws `ApiError` if the request fails. */
+export async function fetchJson<T>(endpoint: string, init?: RequestInit): Promise<T> {
+  const response = await send('ui/api/' + endpoint, init)
+  if (!response.ok) throw await responseError(response)
+  return response.json()
 }
 
-export async function refusal(reply: Response): Promise<Refused> {
-  const text = await reply.text()
+export async function responseError(response: Response): Promise<ApiError> {
+  const text = await response.text()
   try {
-    return new Refused(JSON.parse(text).error ?? text, reply.status)
+    return new ApiError(JSON.parse(text).error ?? text, response.status)
   } catch {
-    return new Refused(text.trim() || `The server answers ${reply.status}.`, reply.status)
+    return new ApiError(text.trim() || `Request failed with HTTP status ${response.status}.`, response.status)
   }
 }
 
 let running = 0
 const waiting: (() => void)[] = []
 
-async function itsTurn() {
+async function acquireSlot() {
   if (running < QUERIES_MAX) running++
-  else await new Promise<void>(go => waiting.push(go))
+  else await new Promise<void>(resolve => waiting.push(resolve))
 }
 
-function leave() {
+function releaseSlot() {
   const next = waiting.shift()
   if (next) next()
   else running--
 }
 
-export type Asked = {
+export type QueryOptions = {
   db?: string
-  /** The retention policy of measurements that name none. */
+  /** The retention policy for measurements that do not specify one. */
   rp?: string
   /** Bound to `$name` in the query. */
   params?: object
   signal?: AbortSignal
-  /** Refused by the server if it changes anything. */
+  /** Makes the server reject statements that modify anything. */
   isReadOnly?: boolean
-  /** Times as texts with all their digits instead of ms. */
+  /** Returns times as RFC 3339 strings with full precision instead of epoch milliseconds. */
   hasExactTimes?: boolean
-  /** Does not wait for other queries. */
-  isUrgent?: boolean
+  /** Bypasses the `QUERIES_MAX` limit. */
+  skipsQueue?: boolean
   onRows?(rows: number): void
 }
 
-export function parametersOf(q: string, asked: Asked) {
+export function queryBody(q: string, options: QueryOptions) {
   const body = new URLSearchParams({ q })
-  if (asked.db) body.set('db', asked.db)
-  if (asked.rp) body.set('rp', asked.rp)
-  if (asked.params) body.set('params', JSON.stringify(asked.params))
-  if (asked.isReadOnly) body.set('readonly', 'true')
+  if (options.db) body.set('db', options.db)
+  if (options.rp) body.set('rp', options.rp)
+  if (options.params) body.set('params', JSON.stringify(options.params))
+  if (options.isReadOnly) body.set('readonly', 'true')
   return body
 }
 
-/** Takes an answer while it comes; lets go of the connection, which ends the query, when the browser has enough. */
-export async function query(q: string, asked: Asked = {}): Promise<Answer> {
-  if (!asked.isUrgent) await itsTurn()
+/** Runs a query and streams its result. At `ROWS_MAX` rows it aborts the request, which cancels the query. */
+export async function query(q: string, options: QueryOptions = {}): Promise<QueryResult> {
+  if (!options.skipsQueue) await acquireSlot()
   try {
-    asked.signal?.throwIfAborted()
-    const body = parametersOf(q, asked)
+    options.signal?.throwIfAborted()
+    const body = queryBody(q, options)
     body.set('chunked', 'true')
-    if (!asked.hasExactTimes) body.set('epoch', 'ms')
-    const begun = performance.now()
-    const stop = new AbortController()
-    asked.signal?.addEventListener('abort', () => stop.abort())
-    const reply = await send('query', { method: 'POST', body, signal: stop.signal })
-    const answer = new Joined(reply.status)
-    const reader = reply.body!.pipeThrough(new TextDecoderStream()).getReader()
+    if (!options.hasExactTimes) body.set('epoch', 'ms')
+    const startTime = performance.now()
+    const controller = new AbortController()
+    options.signal?.addEventListener('abort', () => controller.abort())
+    const response = await send('query', { method: 'POST', body, signal: controller.signal })
+    const result = new ResultBuilder(response.status)
+    const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader()
     let rest = ''
     for (;;) {
       const { done, value } = await reader.read()
       if (done) break
-      answer.bytes += value.length
+      result.bytes += value.length
       const lines = (rest + value).split('\n')
       rest = lines.pop()!
-      lines.forEach(line => answer.take(line))
-      asked.onRows?.(answer.rows)
-      if (answer.rows >= ROWS_MAX) {
-        answer.isCut = true
-        stop.abort()
+      lines.forEach(line => result.addChunk(line))
+      options.onRows?.(result.rows)
+      if (result.rows >= ROWS_MAX) {
+        result.isTruncated = true
+        controller.abort()
         break
       }
     }
-    if (!answer.isCut) answer.take(rest)
-    answer.ms = performance.now() - begun
-    return answer
+    if (!result.isTruncated) result.addChunk(rest)
+    result.ms = performance.now() - startTime
+    return result
   } finally {
-    if (!asked.isUrgent) leave()
+    if (!options.skipsQueue) releaseSlot()
   }
 }
 
-/** Chunks of an answer, put together again. */
-export class Joined implements Answer {
+/** Merges the chunks of a chunked response into one result. */
+export class ResultBuilder implements QueryResult {
   series: Series[] = []
   rows = 0
   ms = 0
   bytes = 0
-  isCut = false
-  notes: string[] = []
+  isTruncated = false
+  messages: string[] = []
   private lastKey = ''
 
   constructor(private status = 200) {}
 
-  take(line: string) {
+  addChunk(line: string) {
     if (!line.trim()) return
     const part = parseExact(line)
-    if (part.error) throw new Refused(part.error, this.status)
+    if (part.error) throw new ApiError(part.error, this.status)
     for (const result of part.results ?? []) {
-      if (result.error) throw new Refused(result.error, this.status)
-      for (const message of result.messages ?? []) this.notes.push(message.text)
+      if (result.error) throw new ApiError(result.error, this.status)
+      for (const message of result.messages ?? []) this.messages.push(message.text)
       for (const series of result.series ?? []) this.add({ ...series, statement: result.statement_id, values: series.values ?? [] })
     }
   }
 
   private add(series: Series) {
     this.rows += series.values.length
-    // Two statements may answer with series of one name.
+    // Two statements may return series with the same name.
     const key = JSON.stringify([series.statement, series.name, series.tags, series.columns])
     const last = this.series.at(-1)
     if (last && key === this.lastKey) for (const row of series.values) last.values.push(row)
@@ -184,7 +189,7 @@ export class Joined implements Answer {
 /** Parses JSON, with bigints for the integers beyond 2^53, which would lose digits as numbers. */
 export function parseExact(json: string) {
   if (!/[[,:]-?\d{16,}[,\]}]/.test(json)) return JSON.parse(json)
-  // An empty key marks them, because no tag with a value has an empty name.
+  // Wrap large integers in an object with an empty key. Tag keys are never empty, so this is unambiguous.
   const marked = json.replace(/"(?:[^"\\]|\\.)*"|-?\d+(?:\.\d+)?(?:[eE][+-]?\d+)?/g, token =>
     /^-?\d{16,}$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"":"${token}"}` : token)
   return JSON.parse(marked, (_, value) => (value?.[''] ? BigInt(value['']) : value))
@@ -195,22 +200,24 @@ export type Parsed = {
   effect: 'read' | 'change' | 'destructive'; hasSecret: boolean; source: string | null; from: number | null; to: number | null
 }
 
-/** Has the server parse a query without executing it. An invalid query rejects with its parse error. */
+/** Parses a query on the server without executing it. Throws the parse error if the query is invalid. */
 export const parseQuery = (q: string, params: object, signal: AbortSignal) =>
-  tell<Parsed>('parse', { method: 'POST', body: parametersOf(q, { params }), signal })
+  fetchJson<Parsed>('parse', { method: 'POST', body: queryBody(q, { params }), signal })
 
-/** One column of an answer. */
-export async function column(q: string, db?: string, at = 0): Promise<string[]> {
-  const answer = await query(q, { db })
-  return answer.series.flatMap(series => series.values.map(row => String(row[at])))
+/** Runs a query and returns one column as strings. */
+export async function queryColumn(q: string, db?: string, at = 0): Promise<string[]> {
+  const result = await query(q, { db })
+  return result.series.flatMap(series => series.values.map(row => String(row[at])))
 }
 
-/** The rows of an answer as objects, with the name of their series and the number of their statement. */
-export const records = (answer: Answer): Record<string, any>[] =>
-  answer.series.flatMap(({ name: series, statement, tags, columns, values }) =>
+/** Returns the rows of a result as objects that include the series name, tags and statement ID. */
+export const records = (result: QueryResult): Record<string, any>[] =>
+  result.series.flatMap(({ name: series, statement, tags, columns, values }) =>
     values.map(row => ({ series, statement, ...tags, ...Object.fromEntries(columns.map((column, at) => [column, row[at]])) })))
 
-export const ident = (name: string) => '"' + name.replace(/\\/g, '\\\\').replace(/"/g, '\\"').replace(/\n/g, '\\n') + '"'
-export const text = (value: string) => "'" + value.replace(/\\/g, '\\\\').replace(/'/g, "\\'").replace(/\n/g, '\\n') + "'"
-/** A pattern that finds a text, whatever its letters' case. */
-export const pattern = (part: string) => `/(?i)${part.replace(/[^\w\s-]/g, '.')}/`
+/** Quotes an InfluxQL identifier. */
+export const quoteIdent = (name: string) => '"' + name.replace(/\\/g, '\\\\').replace(/"/g, '\\"').replace(/\n/g, '\\n') + '"'
+/** Quotes an InfluxQL string literal. */
+export const quoteString = (value: string) => "'" + value.replace(/\\/g, '\\\\').replace(/'/g, "\\'").replace(/\n/g, '\\n') + "'"
+/** Returns a case-insensitive InfluxQL regex for a substring. Special characters match any character. */
+export const containsRegex = (part: string) => `/(?i)${part.replace(/[^\w\s-]/g, '.')}/`

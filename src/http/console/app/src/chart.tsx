@@ -1,29 +1,29 @@
-// Lines over time. Hovering singles out the nearest one, dragging zooms.
+// The time series chart. Hovering highlights the nearest line, and dragging zooms.
 import { useEffect, useRef } from 'preact/hooks'
 import uPlot from 'uplot'
-import { isUtc, short, stamp } from './format'
+import { isUtc, formatNumber, formatTimestamp } from './format'
 import type { Line } from './lines'
 
 type ChartProps = {
   x: number[]
   lines: Line[]
   hidden: Set<number>
-  /** Seconds. */
+  /** The range of the time axis, in seconds. */
   range: [number, number]
-  /** The last window is not over: its points are no fall. */
-  isOpen: boolean
+  /** Whether the last window is incomplete. It is drawn dashed so that it is not mistaken for a drop. */
+  isLastWindowPartial: boolean
   height: number
   focus: number | null
   onZoom(from: number, to: number): void
 }
 
-const MANY = 30
+const THIN_LINES_THRESHOLD = 30
 const DRAG_MIN_PX = 6
 /** A segment narrower than this is drawn as a dot, because its line would be invisible. */
 const SEGMENT_MIN_PX = 2
 
 const day = 86_400
-const TIMES = [
+const TIME_FORMATS = [
   [day * 28, '{YYYY}-{MM}', null, null, null, null, null, null, 1],
   [day, '{MM}-{DD}', '\n{YYYY}', null, null, null, null, null, 1],
   [60, '{HH}:{mm}', '\n{YYYY}-{MM}-{DD}', null, '\n{MM}-{DD}', null, null, null, 1],
@@ -32,42 +32,43 @@ const TIMES = [
 ]
 
 const axisNumber = (value: number | null) =>
-  value === null ? '' : Math.abs(value) >= 1e4 ? short(value).replace(/\.0+ /, ' ') : String(Number(value.toPrecision(6)))
+  value === null ? '' : Math.abs(value) >= 1e4 ? formatNumber(value).replace(/\.0+ /, ' ') : String(Number(value.toPrecision(6)))
 
 export function Chart(props: ChartProps) {
   const { x, lines, hidden, range, height, focus } = props
   const host = useRef<HTMLDivElement>(null)
-  const tip = useRef<HTMLDivElement>(null)
+  const tooltip = useRef<HTMLDivElement>(null)
   const plot = useRef<uPlot | undefined>(undefined)
 
   useEffect(() => {
-    const box = host.current!
+    const container = host.current!
     const css = getComputedStyle(document.documentElement)
     const grid = { stroke: css.getPropertyValue('--grid'), width: 1 }
     const common = { stroke: css.getPropertyValue('--dim'), grid, font: '12px ' + css.getPropertyValue('--sans') }
-    const isThin = lines.length > MANY
+    const isThin = lines.length > THIN_LINES_THRESHOLD
     let nearest: number | null = null
 
-    const showTip = (chart: uPlot) => {
+    const showTooltip = (chart: uPlot) => {
       const { idx, left = -1, top = 0 } = chart.cursor
       const line = nearest ? lines[nearest - 1] : undefined
-      const element = tip.current!
+      const element = tooltip.current!
       element.hidden = idx == null || !line || left < 0
       if (element.hidden) return
       const [name, value] = element.children as unknown as HTMLElement[]
       name.textContent = line!.label
       name.style.color = line!.color
-      value.textContent = `${short(line!.values[idx!])}  ·  ${stamp(x[idx!] * 1000).slice(5)}`
+      value.textContent = `${formatNumber(line!.values[idx!])}  ·  ${formatTimestamp(x[idx!] * 1000).slice(5)}`
       element.style.transform = `translate(${Math.min(left + 74, chart.width - element.offsetWidth - 8)}px, ${Math.max(top - 46, 0)}px)`
     }
 
-    // What is drawn solid lacks the last point of an open window; it is joined to it by dashes.
-    const solid = (line: Line) =>
-      (props.isOpen && line.segments.at(-1)?.[0] !== x.length - 1 ? [...line.values.slice(0, -1), null] : line.values)
-    const drawOpen = (chart: uPlot, at: number) => {
+    // The solid line omits the point of an incomplete last window, which `drawPartialWindow` connects with
+    // dashes.
+    const solidValues = (line: Line) =>
+      (props.isLastWindowPartial && line.segments.at(-1)?.[0] !== x.length - 1 ? [...line.values.slice(0, -1), null] : line.values)
+    const drawPartialWindow = (chart: uPlot, at: number) => {
       const line = lines[at - 1]
       const end = x.length - 1
-      if (!props.isOpen || end < 1 || !line || !chart.series[at].show) return
+      if (!props.isLastWindowPartial || end < 1 || !line || !chart.series[at].show) return
       const [before, last] = [line.values[end - 1], line.values[end]]
       const segment = line.segments.at(-1)
       if (before == null || last == null || segment?.[0] === end) return
@@ -96,7 +97,7 @@ export function Chart(props: ChartProps) {
     }
 
     const chart = new uPlot({
-      width: box.clientWidth,
+      width: container.clientWidth,
       height,
       padding: [12, 18, 0, 0],
       legend: { show: false },
@@ -108,14 +109,14 @@ export function Chart(props: ChartProps) {
         y: { range: (_, min, max) => (min === null ? [0, 1] : uPlot.rangeNum(min, max === min ? max + 1 : max, 0.08, true)) },
       },
       axes: [
-        { ...common, ticks: grid, values: TIMES as uPlot.Axis.Values },
+        { ...common, ticks: grid, values: TIME_FORMATS as uPlot.Axis.Values },
         { ...common, ticks: { show: false }, size: 58, values: (_, values) => values.map(axisNumber) },
       ],
       series: [
         {},
         ...lines.map((line, at) => ({
           label: line.label, stroke: line.color, width: isThin ? 1.1 : 1.6, show: !hidden.has(at), gaps: gaps(line),
-          points: { show: line.values.length * 14 < box.clientWidth, filter: dots(line) },
+          points: { show: line.values.length * 14 < container.clientWidth, filter: dots(line) },
         })),
       ],
       hooks: {
@@ -125,15 +126,15 @@ export function Chart(props: ChartProps) {
           self.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false)
         }],
         setSeries: [(_, at) => (nearest = at)],
-        setCursor: [showTip],
-        drawSeries: [drawOpen],
+        setCursor: [showTooltip],
+        drawSeries: [drawPartialWindow],
       },
-    }, [x, ...lines.map(solid)] as uPlot.AlignedData, box)
+    }, [x, ...lines.map(solidValues)] as uPlot.AlignedData, container)
     plot.current = chart
-    const watch = new ResizeObserver(() => chart.setSize({ width: box.clientWidth, height }))
-    watch.observe(box)
+    const observer = new ResizeObserver(() => chart.setSize({ width: container.clientWidth, height }))
+    observer.observe(container)
     return () => {
-      watch.disconnect()
+      observer.disconnect()
       chart.destroy()
     }
   }, [x, lines, range[0], range[1], height, isUtc.value])
@@ -146,6 +147,6 @@ export function Chart(props: ChartProps) {
   }, [hidden])
   useEffect(() => plot.current?.setSeries(focus === null ? null : focus + 1, { focus: true }), [focus])
 
-  const label = `Chart of ${lines.length} series; the values stand in the table below`
-  return <div class="plot" ref={host} role="img" aria-label={label}><div class="tip" ref={tip} hidden><b /><span /></div></div>
+  const label = `Chart of ${lines.length} series. The table below lists their values.`
+  return <div class="plot" ref={host} role="img" aria-label={label}><div class="tip" ref={tooltip} hidden><b /><span /></div></div>
 }

@@ -1,63 +1,63 @@
-// Questions before something is changed. The statement stands in them: who changes things here learns InfluxQL.
+// The confirmation dialog for changes. It shows the statement, which also helps users learn InfluxQL.
 import { signal } from '@preact/signals'
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { query } from './api'
-import { loadDatabases, say } from './session'
+import { loadDatabases, showToast } from './session'
 
-type Question = {
+type Confirmation = {
   title: string
-  /** What will run. Passwords are shown as dots. */
+  /** The statement to run, with passwords masked. */
   statement: string
-  /** Has to be typed first. */
+  /** A name that the user must type to confirm. */
   name?: string
-  answer(isWanted: boolean): void
+  resolve(isConfirmed: boolean): void
 }
 
-const asked = signal<Question | null>(null)
+const pending = signal<Confirmation | null>(null)
 
-/** Whether the user wants it. */
-export const confirmed = (title: string, statement: string, name?: string) =>
-  new Promise<boolean>(answer => (asked.value = { title, statement, name, answer }))
+/** Shows the dialog and resolves to whether the user confirmed. */
+export const askConfirmation = (title: string, statement: string, name?: string) =>
+  new Promise<boolean>(resolve => (pending.value = { title, statement, name, resolve }))
 
-/** Asks, runs a statement that changes something, and tells how it went. */
-export async function change(title: string, statement: string, more: { db?: string; name?: string; done?(): unknown } = {}): Promise<boolean> {
-  const shown = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
-  if (!(await confirmed(title, shown, more.name))) return false
+/** Runs a statement after confirmation and shows the outcome in a toast. Returns whether it succeeded. */
+export async function confirmAndRun(title: string, statement: string, options: { db?: string; name?: string; onSuccess?(): unknown } = {}): Promise<boolean> {
+  const masked = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
+  if (!(await askConfirmation(title, masked, options.name))) return false
   try {
-    await query(statement, { db: more.db, isUrgent: true })
-    say('Done')
+    await query(statement, { db: options.db, skipsQueue: true })
+    showToast('Statement executed')
     await loadDatabases()
-    more.done?.()
+    options.onSuccess?.()
     return true
   } catch (error) {
-    say((error as Error).message)
+    showToast((error as Error).message)
     return false
   }
 }
 
-export function Questions() {
-  const question = asked.value
+export function ConfirmDialog() {
+  const confirmation = pending.value
   const dialog = useRef<HTMLDialogElement>(null)
-  const [typed, setTyped] = useState('')
+  const [input, setInput] = useState('')
   useEffect(() => {
-    setTyped('')
-    if (question) dialog.current?.showModal()
-  }, [question])
-  if (!question) return null
-  const close = (isWanted: boolean) => {
-    asked.value = null
-    question.answer(isWanted)
+    setInput('')
+    if (confirmation) dialog.current?.showModal()
+  }, [confirmation])
+  if (!confirmation) return null
+  const close = (isConfirmed: boolean) => {
+    pending.value = null
+    confirmation.resolve(isConfirmed)
   }
-  const isReady = !question.name || typed === question.name
-  return <dialog ref={dialog} aria-labelledby="question" onCancel={() => close(false)}>
+  const isReady = !confirmation.name || input === confirmation.name
+  return <dialog ref={dialog} aria-labelledby="confirm-title" onCancel={() => close(false)}>
     <form onSubmit={event => { event.preventDefault(); if (isReady) close(true) }}>
-      <h2 id="question">{question.title}</h2>
-      <pre>{question.statement}</pre>
-      {question.name && <label class="field">Type <b>{question.name}</b> to go on
-        <input value={typed} autofocus autocomplete="off" onInput={event => setTyped(event.currentTarget.value)} /></label>}
+      <h2 id="confirm-title">{confirmation.title}</h2>
+      <pre>{confirmation.statement}</pre>
+      {confirmation.name && <label class="field">Type <b>{confirmation.name}</b> to confirm
+        <input value={input} autofocus autocomplete="off" onInput={event => setInput(event.currentTarget.value)} /></label>}
       <div class="bar end">
         <button type="button" class="ghost" onClick={() => close(false)}>Cancel</button>
-        <button class="main" disabled={!isReady}>Run it</button>
+        <button class="main" disabled={!isReady}>Confirm</button>
       </div>
     </form>
   </dialog>

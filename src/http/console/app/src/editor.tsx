@@ -1,4 +1,4 @@
-// Where a query is written.
+// The InfluxQL query editor.
 import { autocompletion, closeBrackets, completionKeymap } from '@codemirror/autocomplete'
 import { defaultKeymap, history, historyKeymap } from '@codemirror/commands'
 import { HighlightStyle, bracketMatching, syntaxHighlighting } from '@codemirror/language'
@@ -39,32 +39,35 @@ const theme = EditorView.theme({
 })
 
 type EditorProps = {
-  /** A text from outside. What is typed goes out by `onChange` and never comes back: both would chase each other. */
-  given: { text: string }
+  /**
+   * Replaces the editor's text. Do not feed `onChange` back into this, because that would cause an update
+   * loop.
+   */
+  content: { text: string }
   schema: Schema
   db: string
   error: string
   onChange(text: string): void
   onRun(text: string): void
-  /** An older query of one's own, or a newer one. */
-  onStep(by: 1 | -1): void
+  /** Moves to an older (1) or newer (-1) query in the history. */
+  onHistoryStep(by: 1 | -1): void
 }
 
-/** The editor there is, for the key that leads to it. */
-let shown: EditorView | undefined
-export const focusEditor = () => shown?.focus()
+/** The mounted editor, which the `/` shortcut focuses. */
+let activeEditor: EditorView | undefined
+export const focusEditor = () => activeEditor?.focus()
 
 export function Editor(props: EditorProps) {
   const host = useRef<HTMLDivElement>(null)
   const view = useRef<EditorView | undefined>(undefined)
-  const now = useRef(props)
-  now.current = props
+  const latestProps = useRef(props)
+  latestProps.current = props
 
   useEffect(() => {
-    // In a shadow root CodeMirror takes constructed style sheets, which a strict style-src allows.
+    // In a shadow root, CodeMirror uses constructed style sheets, which a strict style-src policy allows.
     const root = host.current!.shadowRoot ?? host.current!.attachShadow({ mode: 'open' })
-    const run = (editor: EditorView) => (now.current.onRun(editor.state.doc.toString()), true)
-    const step = (by: 1 | -1) => () => (now.current.onStep(by), true)
+    const run = (editor: EditorView) => (latestProps.current.onRun(editor.state.doc.toString()), true)
+    const step = (by: 1 | -1) => () => (latestProps.current.onHistoryStep(by), true)
     const keys = [
       { key: 'Mod-Enter', run }, { key: 'Shift-Enter', run },
       { key: 'Alt-ArrowUp', run: step(1) }, { key: 'Alt-ArrowDown', run: step(-1) },
@@ -73,42 +76,42 @@ export function Editor(props: EditorProps) {
       root,
       parent: root,
       state: EditorState.create({
-        doc: props.given.text,
+        doc: props.content.text,
         extensions: [
           history(), drawSelection(), closeBrackets(), bracketMatching(), influxql, syntaxHighlighting(colors), theme, EditorView.lineWrapping,
-          placeholder('SELECT …   Ctrl-Space completes, Ctrl-Enter runs'),
-          EditorView.contentAttributes.of({ 'aria-label': 'Query in InfluxQL' }),
-          autocompletion({ override: [context => complete(context, now.current.schema, now.current.db)], icons: false, activateOnTypingDelay: 40 }),
+          placeholder('SELECT …   Ctrl+Space to autocomplete, Ctrl+Enter to run'),
+          EditorView.contentAttributes.of({ 'aria-label': 'InfluxQL query' }),
+          autocompletion({ override: [context => complete(context, latestProps.current.schema, latestProps.current.db)], icons: false, activateOnTypingDelay: 40 }),
           keymap.of([...keys, ...completionKeymap, ...defaultKeymap, ...historyKeymap]),
-          EditorView.updateListener.of(update => update.docChanged && now.current.onChange(update.state.doc.toString())),
+          EditorView.updateListener.of(update => update.docChanged && latestProps.current.onChange(update.state.doc.toString())),
         ],
       }),
     })
-    view.current = shown = editor
+    view.current = activeEditor = editor
     return () => {
-      shown = undefined
+      activeEditor = undefined
       editor.destroy()
     }
   }, [])
 
   useEffect(() => {
     const { state } = view.current!
-    if (state.doc.toString() !== props.given.text)
-      view.current!.dispatch({ changes: { from: 0, to: state.doc.length, insert: props.given.text } })
-  }, [props.given])
-  useEffect(() => mark(view.current!, props.error), [props.error])
+    if (state.doc.toString() !== props.content.text)
+      view.current!.dispatch({ changes: { from: 0, to: state.doc.length, insert: props.content.text } })
+  }, [props.content])
+  useEffect(() => markError(view.current!, props.error), [props.error])
   return <div class="editor" ref={host} />
 }
 
-/** Underlines the word that an error names by line and character. */
-function mark(view: EditorView, error: string) {
+/** Underlines the word at the line and character given in an error message. */
+function markError(view: EditorView, error: string) {
   const { state } = view
-  const place = /line (\d+), char (\d+)/.exec(error)
-  if (!place) return view.dispatch(setDiagnostics(state, []))
-  const line = state.doc.line(Math.min(Number(place[1]), state.doc.lines))
-  const from = Math.min(line.from + Number(place[2]) - 1, line.to)
+  const position = /line (\d+), char (\d+)/.exec(error)
+  if (!position) return view.dispatch(setDiagnostics(state, []))
+  const line = state.doc.line(Math.min(Number(position[1]), state.doc.lines))
+  const from = Math.min(line.from + Number(position[2]) - 1, line.to)
   const to = from + (/^\S+/.exec(state.sliceDoc(from, line.to))?.[0].length ?? 0)
-  // At the end of a line the last character stands for what is missing.
+  // If the error is at the end of a line, underline the last character.
   const start = to > from ? from : Math.max(line.from, from - 1)
   view.dispatch(setDiagnostics(state, [{ from: start, to: Math.max(to, from), severity: 'error', message: error }]))
 }

@@ -1,13 +1,13 @@
-// Numbers, sizes and times as people read them.
+// Formats numbers, sizes and times for display.
 import { signal } from '@preact/signals'
 
-/** Times in UTC instead of the browser's zone. */
+/** Whether times are shown in UTC instead of the browser's time zone. */
 export const isUtc = signal(localStorage.getItem('tidemark-utc') === 'true')
 
 const SCALES: [number, string][] = [[1e12, ' T'], [1e9, ' G'], [1e6, ' M'], [1e4, ' k']]
 
-/** Three or four digits; what is no number stands as it is. */
-export function short(value: unknown): string {
+/** Formats a number with about three significant digits. Other values are converted to strings. */
+export function formatNumber(value: unknown): string {
   if (value === null || value === undefined) return '–'
   if (typeof value !== 'number') return String(value)
   if (!Number.isFinite(value)) return '–'
@@ -19,9 +19,9 @@ export function short(value: unknown): string {
   return size >= 10 ? value.toFixed(1) : value.toPrecision(3)
 }
 
-export const count = (value: number) => value.toLocaleString('en')
+export const formatCount = (value: number) => value.toLocaleString('en')
 
-export function bytes(value = 0): string {
+export function formatBytes(value = 0): string {
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB']
   let at = 0
   while (value >= 1024 && at < units.length - 1) {
@@ -31,8 +31,8 @@ export function bytes(value = 0): string {
   return `${at && value < 100 ? value.toFixed(1) : Math.round(value)} ${units[at]}`
 }
 
-/** A length of time, of ms. */
-export function span(ms: number): string {
+/** Formats a duration given in milliseconds. */
+export function formatDuration(ms: number): string {
   if (ms < 1) return `${(ms * 1000).toFixed(0)} µs`
   if (ms < 1000) return `${ms < 10 ? ms.toFixed(1) : ms.toFixed(0)} ms`
   const seconds = ms / 1000
@@ -43,20 +43,20 @@ export function span(ms: number): string {
 
 const GO_UNITS: Record<string, number> = { h: 36e5, m: 6e4, s: 1e3, ms: 1, µs: 1e-3, ns: 1e-6 }
 
-/** A length of time as the server writes it, `1h0m0s`, as ms. */
+/** Parses a Go duration such as `1h0m0s` into milliseconds. */
 export const durationMs = (text: string) =>
   [...text.matchAll(/([\d.]+)(ms|µs|ns|h|m|s)/g)].reduce((sum, [, number, unit]) => sum + Number(number) * GO_UNITS[unit], 0)
 
-/** ms, or the text of a time, as ms. */
-export const timeOf = (time: number | string) => (typeof time === 'number' ? time : Date.parse(time))
+/** Converts an RFC 3339 string to epoch milliseconds. Numbers are returned unchanged. */
+export const toEpochMs = (time: number | string) => (typeof time === 'number' ? time : Date.parse(time))
 
-/** Date and time in the zone that was chosen; a text keeps its nanoseconds. */
-export function stamp(time: number | string): string {
-  const date = new Date(timeOf(time))
+/** Formats a date and time in the selected time zone. String inputs keep their nanoseconds. */
+export function formatTimestamp(time: number | string): string {
+  const date = new Date(toEpochMs(time))
   if (isNaN(+date)) return String(time)
   const text = isUtc.value ? date.toISOString().slice(0, 19).replace('T', ' ') : date.toLocaleString('sv')
   const fraction = typeof time === 'string' ? (/\.\d+/.exec(time)?.[0] ?? '') : +date % 1000 ? '.' + String(+date % 1000).padStart(3, '0') : ''
   return text + fraction
 }
 
-export const clock = (time: number) => stamp(Math.floor(time / 1000) * 1000).slice(11)
+export const formatTimeOfDay = (time: number) => formatTimestamp(Math.floor(time / 1000) * 1000).slice(11)

@@ -1,4 +1,4 @@
-// The queries run in this browser. The stored list names its owner, and no other user ever sees it.
+// The query history in local storage. It records its owner and is never shown to another user.
 import { signal } from '@preact/signals'
 
 export type HistoryEntry = { q: string; db: string; rp?: string; at: number }
@@ -16,7 +16,7 @@ let owner: string | null = null
 function read(): HistoryEntry[] {
   try {
     const parsed: Stored | HistoryEntry[] = JSON.parse(localStorage.getItem(KEY) ?? '[]')
-    // A bare list was stored by a release that recorded no owner.
+    // Older releases stored a plain array without an owner.
     const { user, entries } = Array.isArray(parsed) ? { user: null, entries: parsed } : parsed
     return user === owner ? entries : []
   } catch {
@@ -31,7 +31,7 @@ export function openHistory(user: string | null) {
   if (!queryHistory.value.length) localStorage.removeItem(KEY)
 }
 
-export function remember(query: Omit<HistoryEntry, 'at'>) {
+export function addToHistory(query: Omit<HistoryEntry, 'at'>) {
   // Read from storage again, because another tab may have changed or cleared it.
   const others = read().filter(({ q, db, rp }) => q !== query.q || db !== query.db || (rp ?? '') !== (query.rp ?? ''))
   queryHistory.value = [{ ...query, at: Date.now() }, ...others].slice(0, ENTRIES_MAX)

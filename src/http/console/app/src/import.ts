@@ -1,45 +1,48 @@
-// Files of lines: plain ones, those of `influx_inspect export` with their headings, and both compressed.
+// Reads line protocol files and `influx_inspect export` files, optionally compressed with gzip.
 
 export type Target = { db: string; policy: string }
 export type Batch = Target & { lines: string }
 
-/** Bytes sent at once. */
-const PIECE_BYTES = 4 << 20
+/** The approximate size of one write request. */
+const CHUNK_BYTES = 4 << 20
 
-/** Follows the headings of a file that is read in pieces of whole lines. */
-export class Headings {
-  /** Statements that the file wants run before its lines. */
+/**
+ * Tracks the `# DDL`, `# DML` and `# CONTEXT-…` directives of a file that is read in chunks of complete
+ * lines.
+ */
+export class ExportParser {
+  /** The DDL statements to run before writing the points. */
   statements: string[] = []
   private isDdl = false
 
   constructor(private target: Target) {}
 
-  /** The lines of a piece, by where they go. */
-  read(piece: string): Batch[] {
-    if (!this.isDdl && !/^# ?(?:DDL|DML|CONTEXT-)/m.test(piece)) return [{ ...this.target, lines: piece }]
+  /** Splits a chunk into batches by target database and retention policy. */
+  read(chunk: string): Batch[] {
+    if (!this.isDdl && !/^# ?(?:DDL|DML|CONTEXT-)/m.test(chunk)) return [{ ...this.target, lines: chunk }]
     const batches: Batch[] = []
     let lines: string[] = []
-    const finish = () => {
+    const flush = () => {
       if (lines.some(line => line.trim())) batches.push({ ...this.target, lines: lines.join('\n') })
       lines = []
     }
-    for (const line of piece.split('\n')) {
-      const heading = /^# ?(DDL|DML|CONTEXT-DATABASE|CONTEXT-RETENTION-POLICY)(?::\s*(.*?))?\s*$/.exec(line)
-      if (heading) {
-        finish()
-        if (heading[1] === 'CONTEXT-DATABASE') this.target = { db: heading[2] ?? '', policy: '' }
-        else if (heading[1] === 'CONTEXT-RETENTION-POLICY') this.target = { ...this.target, policy: heading[2] ?? '' }
-        else this.isDdl = heading[1] === 'DDL'
+    for (const line of chunk.split('\n')) {
+      const directive = /^# ?(DDL|DML|CONTEXT-DATABASE|CONTEXT-RETENTION-POLICY)(?::\s*(.*?))?\s*$/.exec(line)
+      if (directive) {
+        flush()
+        if (directive[1] === 'CONTEXT-DATABASE') this.target = { db: directive[2] ?? '', policy: '' }
+        else if (directive[1] === 'CONTEXT-RETENTION-POLICY') this.target = { ...this.target, policy: directive[2] ?? '' }
+        else this.isDdl = directive[1] === 'DDL'
       } else if (!this.isDdl) lines.push(line)
       else if (line.trim() && !line.startsWith('#')) this.statements.push(line.trim())
     }
-    finish()
+    flush()
     return batches
   }
 }
 
-/** Whole lines of a file, some megabytes at a time, and how far it is read. */
-export async function* pieces(file: File): AsyncGenerator<{ text: string; read: number }> {
+/** Yields chunks of complete lines, each with the number of file bytes read so far. */
+export async function* readChunks(file: File): AsyncGenerator<{ text: string; read: number }> {
   const magic = new Uint8Array(await file.slice(0, 2).arrayBuffer())
   const isGzip = magic[0] === 0x1f && magic[1] === 0x8b
   let read = 0
@@ -56,7 +59,7 @@ export async function* pieces(file: File): AsyncGenerator<{ text: string; read: 
     const { done, value } = await reader.read()
     if (done) break
     text += value
-    const end = text.length >= PIECE_BYTES ? text.lastIndexOf('\n') : -1
+    const end = text.length >= CHUNK_BYTES ? text.lastIndexOf('\n') : -1
     if (end < 0) continue
     yield { text: text.slice(0, end), read }
     text = text.slice(end + 1)

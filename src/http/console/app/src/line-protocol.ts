@@ -1,60 +1,62 @@
-// Lines before they are sent: the server tells of several kinds of bad lines only one.
+// Validates line protocol before it is sent, because the server reports only one kind of error per request.
 
-export type BadLine = { line: number; text: string; reason: string }
+export type InvalidLine = { line: number; text: string; reason: string }
 
 const VALUE = /^(?:-?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?|-?\d+[iu]|t|T|true|True|TRUE|f|F|false|False|FALSE|"(?:\\[^]|[^"\\])*")$/
 const ESCAPED = /\\[^]/g
 
-/** Lines of a text; one inside quotes goes on. */
-export function linesOfText(text: string): { line: number; text: string }[] {
+/** Splits text into lines, skipping blank lines and comments. A newline inside quotes does not end a line. */
+export function splitLines(text: string): { line: number; text: string }[] {
   const lines: { line: number; text: string }[] = []
-  let open = ''
+  let pending = ''
   let start = 0
   text.split('\n').forEach((part, at) => {
-    const whole = open ? open + '\n' + part : part
-    if (!open) start = at
-    const isOpen = !whole.startsWith('#') && (whole.replace(ESCAPED, '').split('"').length - 1) % 2 === 1
-    open = isOpen ? whole : ''
-    if (!isOpen) lines.push({ line: start + 1, text: whole.replace(/\r$/, '') })
+    const joined = pending ? pending + '\n' + part : part
+    if (!pending) start = at
+    const isOpen = !joined.startsWith('#') && (joined.replace(ESCAPED, '').split('"').length - 1) % 2 === 1
+    pending = isOpen ? joined : ''
+    if (!isOpen) lines.push({ line: start + 1, text: joined.replace(/\r$/, '') })
   })
-  if (open) lines.push({ line: start + 1, text: open })
+  if (pending) lines.push({ line: start + 1, text: pending })
   return lines.filter(({ text }) => text.trim() && !text.startsWith('#'))
 }
 
-/** Why a line is no point; `null`: it looks like one. */
-export function problemOf(line: string): string | null {
+/** Returns the reason why a line is invalid, or `null` if it looks valid. */
+export function validateLine(line: string): string | null {
   const [head, fields, time, ...more] = split(line.trimStart(), ' ').filter(part => part !== '')
-  if (!fields) return 'no fields: a line is measurement,tag=value field=value time'
+  if (!fields) return 'missing fields; expected measurement,tag=value field=value timestamp'
   const [measurement, ...tags] = split(head, ',')
-  if (!measurement) return 'no measurement before the comma'
+  if (!measurement) return 'missing measurement'
   for (const tag of tags) {
     const [name, value] = split(tag, '=')
-    if (!name || !value) return `tag "${tag}" needs a name and a value`
+    if (!name || !value) return `tag "${tag}" needs a key and a value`
   }
   for (const field of split(fields, ',')) {
     const [name, ...value] = split(field, '=')
-    if (!name || !value.length || !value.join('=')) return `field "${field}" needs a name and a value`
-    if (!VALUE.test(value.join('='))) return `"${value.join('=')}" is no value: a text stands in double quotes, an integer ends with i`
+    if (!name || !value.length || !value.join('=')) return `field "${field}" needs a key and a value`
+    if (!VALUE.test(value.join('='))) return `invalid field value "${value.join('=')}"; strings need double quotes, and integers end with i`
   }
-  if (time !== undefined && !/^-?\d+$/.test(time)) return `"${time}" is no time: it is a whole number`
-  return more.length ? 'too many spaces: in names they are written "\\ "' : null
+  if (time !== undefined && !/^-?\d+$/.test(time)) return `invalid timestamp "${time}"; expected an integer`
+  return more.length ? 'too many spaces; escape spaces in names as "\\ "' : null
 }
 
-export const badLines = (text: string): BadLine[] =>
-  linesOfText(text).flatMap(({ line, text }) => {
-    const reason = problemOf(text)
+export const invalidLines = (text: string): InvalidLine[] =>
+  splitLines(text).flatMap(({ line, text }) => {
+    const reason = validateLine(text)
     return reason ? [{ line, text, reason }] : []
   })
 
 const UNIT_MS: Record<string, number> = { ns: 1e-6, u: 1e-3, us: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5 }
 
-/** A line that came without a time gets that of its coming, or it would become a point of now. */
-export function withTime(line: string, ms: number, precision: string): string {
-  const isTimed = split(line.trim(), ' ').filter(part => part !== '').length > 2
-  return isTimed || !Number.isFinite(ms) ? line : `${line.trim()} ${BigInt(Math.floor(ms)) * 1_000_000n / BigInt(UNIT_MS[precision] * 1e6)}`
+/**
+ * Appends the time of receipt to a line without a timestamp, so that a retry does not use the current time.
+ */
+export function withTimestamp(line: string, ms: number, precision: string): string {
+  const hasTimestamp = split(line.trim(), ' ').filter(part => part !== '').length > 2
+  return hasTimestamp || !Number.isFinite(ms) ? line : `${line.trim()} ${BigInt(Math.floor(ms)) * 1_000_000n / BigInt(UNIT_MS[precision] * 1e6)}`
 }
 
-/** Cuts at a character that is neither escaped nor inside quotes. */
+/** Splits at each separator that is neither escaped nor inside quotes. */
 function split(text: string, at: string): string[] {
   const parts = ['']
   let isQuoted = false

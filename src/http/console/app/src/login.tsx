@@ -1,40 +1,40 @@
-// Who somebody is. The browser's own dialogue never opens.
+// The login form, which replaces the browser's basic authentication dialog.
 import { useState } from 'preact/hooks'
-import { basic, ident, login, query, tell, text } from './api'
-import { type Me, begin } from './session'
+import { basicAuth, quoteIdent, authHeader, query, fetchJson, quoteString } from './api'
+import { type Session, loadSession } from './session'
 
-async function enter(user: string, password: string): Promise<string> {
-  login.value = basic(user, password)
+async function logIn(user: string, password: string): Promise<string> {
+  authHeader.value = basicAuth(user, password)
   try {
-    await tell<Me>('me')
+    await fetchJson<Session>('me')
   } catch (error) {
-    login.value = null
-    return (error as { status?: number }).status === 401 ? 'User or password is wrong.' : (error as Error).message
+    authHeader.value = null
+    return (error as { status?: number }).status === 401 ? 'Invalid username or password.' : (error as Error).message
   }
-  sessionStorage.setItem('tidemark-login', login.value)
-  await begin()
+  sessionStorage.setItem('tidemark-login', authHeader.value)
+  await loadSession()
   return ''
 }
 
-/** `isFirst`: there are no users yet, and the first one is an administrator. */
-export function Login({ isFirst }: { isFirst: boolean }) {
+/** Shows the login form. If `isFirstUser` is set, no users exist yet and the form creates an admin user. */
+export function Login({ isFirstUser }: { isFirstUser: boolean }) {
   const [error, setError] = useState('')
   return <form class="login" onSubmit={async event => {
     event.preventDefault()
-    const given = new FormData(event.currentTarget)
-    const [user, password] = [String(given.get('user')), String(given.get('password'))]
+    const form = new FormData(event.currentTarget)
+    const [user, password] = [String(form.get('user')), String(form.get('password'))]
     try {
-      if (isFirst) await query(`CREATE USER ${ident(user)} WITH PASSWORD ${text(password)} WITH ALL PRIVILEGES`)
-      setError(await enter(user, password))
+      if (isFirstUser) await query(`CREATE USER ${quoteIdent(user)} WITH PASSWORD ${quoteString(password)} WITH ALL PRIVILEGES`)
+      setError(await logIn(user, password))
     } catch (error) {
       setError((error as Error).message)
     }
   }}>
     <h1>Tidemark</h1>
-    {isFirst && <p>This server asks who somebody is, and nobody is known yet. Make the first administrator.</p>}
-    <label class="field">User<input name="user" autocomplete="username" autofocus required /></label>
-    <label class="field">Password<input name="password" type="password" autocomplete={isFirst ? 'new-password' : 'current-password'} required /></label>
+    {isFirstUser && <p>Authentication is enabled, but no users exist. Create the first admin user.</p>}
+    <label class="field">Username<input name="user" autocomplete="username" autofocus required /></label>
+    <label class="field">Password<input name="password" type="password" autocomplete={isFirstUser ? 'new-password' : 'current-password'} required /></label>
     {error && <p class="error" role="alert">{error}</p>}
-    <button class="main big">{isFirst ? 'Make it' : 'Log in'}</button>
+    <button class="main big">{isFirstUser ? 'Create admin user' : 'Log in'}</button>
   </form>
 }

@@ -1,4 +1,4 @@
-// A button that opens a few choices; it closes when something else is used.
+// A dropdown menu that closes on Escape or when it loses focus.
 import type { ComponentChildren } from 'preact'
 
 type MenuProps = { label: string; title?: string; class?: string; children: (close: () => void) => ComponentChildren }

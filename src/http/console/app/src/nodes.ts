@@ -1,10 +1,11 @@
-// What the nodes of the cluster tell of themselves.
-import { tell } from './api'
+// Fetches data that each node of the cluster reports about itself.
+import { fetchJson } from './api'
 
-export type Told<T> = { id: number; host: string; http: string; this: boolean; state: 'up' | 'late' | 'silent'; told: T | null }
+/** `told` is the node's payload, or null if it did not respond. The server defines these keys. */
+export type NodeResponse<T> = { id: number; host: string; http: string; this: boolean; state: 'up' | 'late' | 'silent'; told: T | null }
 
-/** Each element of what all nodes tell, with its node. */
-export async function fromAllNodes<T>(topic: string): Promise<(T & { node: Told<T[]> })[]> {
-  const nodes = await tell<Told<T[]>[]>(topic)
-  return nodes.flatMap(node => (node.told ?? []).map(one => ({ ...one, node })))
+/** Fetches a list from every node and returns all items, each with its node. */
+export async function fromAllNodes<T>(endpoint: string): Promise<(T & { node: NodeResponse<T[]> })[]> {
+  const nodes = await fetchJson<NodeResponse<T[]>[]>(endpoint)
+  return nodes.flatMap(node => (node.told ?? []).map(item => ({ ...item, node })))
 }

@@ -1,7 +1,7 @@
-// The link from a listed query to Explore.
+// A link that opens a listed query in Explore.
 import { link } from './address'
 
-/** The server cuts long statements short and redacts passwords. Neither kind of text parses. */
+/** Returns false for statements that the server truncated or redacted, because they no longer parse. */
 export const isRunnable = (q: string) => !q.endsWith('…') && !q.includes('[REDACTED]')
 
 export const OpenQuery = ({ q, db, rp = '' }: { q: string; db: string; rp?: string }) =>

@@ -1,10 +1,10 @@
-// Asks again and again while somebody looks.
+// Polls at a fixed interval while the tab is visible.
 import { useEffect } from 'preact/hooks'
 
-export function useEvery(ms: number, ask: () => unknown, dependencies: unknown[] = []) {
+export function usePolling(ms: number, poll: () => unknown, dependencies: unknown[] = []) {
   useEffect(() => {
-    ask()
-    const timer = setInterval(() => document.hidden || ask(), ms)
+    poll()
+    const timer = setInterval(() => document.hidden || poll(), ms)
     return () => clearInterval(timer)
   }, dependencies)
 }

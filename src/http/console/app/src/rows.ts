@@ -1,27 +1,27 @@
-// A query result as the rows of one table, or as JSON.
+// Converts a query result to table rows or JSON.
 import type { Series, Value } from './api'
-import { timeOf } from './format'
+import { toEpochMs } from './format'
 
 export type Row = (Value | undefined)[]
-export type Order = { column: string; isDescending: boolean }
+export type SortOrder = { column: string; isDescending: boolean }
 
-/** Puts all series under one header. The measurement gets a column if there are several. */
-export function rowsOf(series: Series[]): { head: string[]; rows: Row[] } {
-  const tags = [...new Set(series.flatMap(one => Object.keys(one.tags ?? {})))]
-  const columns = [...new Set(series.flatMap(one => one.columns))]
-  const hasNames = new Set(series.map(one => one.name)).size > 1
+/** Merges all series into one table. Adds a `name` column if there are several measurements. */
+export function toTable(series: Series[]): { head: string[]; rows: Row[] } {
+  const tags = [...new Set(series.flatMap(entry => Object.keys(entry.tags ?? {})))]
+  const columns = [...new Set(series.flatMap(entry => entry.columns))]
+  const hasNames = new Set(series.map(entry => entry.name)).size > 1
   const rows: Row[] = []
-  for (const one of series) {
-    const places = columns.map(column => one.columns.indexOf(column))
-    const start = [...(hasNames ? [one.name] : []), ...tags.map(tag => one.tags?.[tag])]
-    for (const row of one.values) rows.push([...start, ...places.map(at => (at < 0 ? null : row[at]))])
+  for (const entry of series) {
+    const indexes = columns.map(column => entry.columns.indexOf(column))
+    const start = [...(hasNames ? [entry.name] : []), ...tags.map(tag => entry.tags?.[tag])]
+    for (const row of entry.values) rows.push([...start, ...indexes.map(at => (at < 0 ? null : row[at]))])
   }
   return { head: [...(hasNames ? ['name'] : []), ...tags, ...columns], rows }
 }
 
 /** RFC 3339 times do not sort as text, because their fractions and offsets vary. */
 function nanoseconds(time: string): bigint | string {
-  const seconds = timeOf(time.replace(/\.\d+/, '')) / 1000
+  const seconds = toEpochMs(time.replace(/\.\d+/, '')) / 1000
   const fraction = /\.(\d+)/.exec(time)?.[1] ?? ''
   return Number.isInteger(seconds) ? BigInt(seconds) * 1_000_000_000n + BigInt(fraction.padEnd(9, '0')) : time
 }
@@ -36,7 +36,7 @@ function compare(a: NonNullable<Value>, b: NonNullable<Value>): number {
 }
 
 /** Sorts stably by the column at an index. Nulls come last in both directions. */
-export function sortedRows(rows: Row[], at: number, { column, isDescending }: Order): Row[] {
+export function sortedRows(rows: Row[], at: number, { column, isDescending }: SortOrder): Row[] {
   const keyed = rows.map(row => {
     const value = row[at] ?? null
     return { row, key: column === 'time' && typeof value === 'string' ? nanoseconds(value) : value }
@@ -47,16 +47,16 @@ export function sortedRows(rows: Row[], at: number, { column, isDescending }: Or
 }
 
 /** Formats the first `rowsMax` rows in the layout of a `/query` response, one row per line. */
-export function jsonOf(series: Series[], rowsMax: number): string {
+export function toJson(series: Series[], rowsMax: number): string {
   const list = (items: string[], indent: string) =>
     items.length ? `[\n${items.map(item => `${indent}  ${item}`).join(',\n')}\n${indent}]` : '[]'
   const value = (cell: Value) => (typeof cell === 'bigint' ? String(cell) : JSON.stringify(cell))
   const statements = new Map<number, string[]>()
-  let left = rowsMax
+  let remaining = rowsMax
   for (const { statement = 0, name, tags, columns, values } of series) {
-    if (left <= 0) break
-    const rows = values.slice(0, left).map(row => `[${row.map(value).join(', ')}]`)
-    left -= rows.length
+    if (remaining <= 0) break
+    const rows = values.slice(0, remaining).map(row => `[${row.map(value).join(', ')}]`)
+    remaining -= rows.length
     const fields = Object.entries({ name, tags, columns }).filter(([, field]) => field !== undefined)
     const head = fields.map(([key, field]) => `"${key}": ${JSON.stringify(field)}`).join(', ')
     if (!statements.has(statement)) statements.set(statement, [])

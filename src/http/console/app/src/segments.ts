@@ -3,9 +3,11 @@
 /** The indexes of the first and last point of an unbroken run. */
 export type Segment = [first: number, last: number]
 
-/** Multiples of the usual interval that make a gap: one missing point is jitter, and two are an outage. */
+/**
+ * A gap is longer than this multiple of the usual interval. One missing point is jitter; two are an outage.
+ */
 const GAP_FACTOR = 2.5
-/** Intervals on each side of a candidate gap that define the usual interval there. */
+/** The number of intervals on each side of a possible gap that determine the usual interval. */
 const NEIGHBORS = 5
 
 /** Returns the lower median, or 0 for no values. */
@@ -29,7 +31,7 @@ function gapEnds(times: number[]): Set<number> {
  * Splits a series at its nulls and wherever points are missing. `times` must ascend. `undefined` marks a time
  * that belongs only to other series, and is skipped.
  */
-export function segmentsOf(times: number[], values: (number | null | undefined)[]): Segment[] {
+export function splitAtGaps(times: number[], values: (number | null | undefined)[]): Segment[] {
   const ends = gapEnds(times.filter((_, at) => values[at] !== undefined))
   const segments: Segment[] = []
   let open: Segment | null = null

@@ -1,14 +1,16 @@
-// Who uses the page, what he may, and what all pages share.
+// State shared by all pages: the current user and their privileges, the database list, toasts and the theme.
 import { computed, effect, signal } from '@preact/signals'
-import { column, login, needsLogin, tell } from './api'
+import { queryColumn, authHeader, needsLogin, fetchJson } from './api'
 import { clearHistory, openHistory } from './history'
 
-export type Me = {
+export type Session = {
   user: string | null
   admin: boolean
-  /** Privilege by database, of who is no administrator. */
+  /** The user's privilege on each database. Not used for admins. */
   databases: Record<string, string>
+  /** Whether authentication is enabled. */
   users: boolean
+  /** Whether the first admin user still has to be created. */
   wantsAdmin: boolean
   readOnly: boolean
   version: string
@@ -16,81 +18,84 @@ export type Me = {
   monitor: string
 }
 
-export const me = signal<Me | null>(null)
+export const session = signal<Session | null>(null)
 export const databases = signal<string[] | null>(null)
-/** A word at the edge of the page, for a moment. */
-export const note = signal('')
-export const mayChange = computed(() => Boolean(me.value && !me.value.readOnly))
+/** A short message that is shown briefly at the bottom of the page. */
+export const toast = signal('')
+export const canModify = computed(() => Boolean(session.value && !session.value.readOnly))
 
-/** Whether the user has a privilege on a database. */
-export const may = (privilege: 'READ' | 'WRITE', db: string) =>
-  Boolean(me.value?.admin) || [privilege, 'ALL PRIVILEGES'].includes(me.value?.databases[db] ?? '')
+/** Returns whether the user has a privilege on a database. */
+export const hasPrivilege = (privilege: 'READ' | 'WRITE', db: string) =>
+  Boolean(session.value?.admin) || [privilege, 'ALL PRIVILEGES'].includes(session.value?.databases[db] ?? '')
 
-let noteEnds = 0
-export function say(text: string) {
-  note.value = text
-  clearTimeout(noteEnds)
-  noteEnds = window.setTimeout(() => (note.value = ''), 3000)
+let toastTimer = 0
+export function showToast(text: string) {
+  toast.value = text
+  clearTimeout(toastTimer)
+  toastTimer = window.setTimeout(() => (toast.value = ''), 3000)
 }
 
-/** Asks who this is and what there is. */
-export async function begin() {
-  const asker = login.value
-  const known = await tell<Me>('me').catch(() => null)
-  // Meanwhile somebody may have left.
-  if (!known || login.value !== asker) return
+/** Loads the current user and the list of databases. */
+export async function loadSession() {
+  const credentials = authHeader.value
+  const current = await fetchJson<Session>('me').catch(() => null)
+  // The user may have logged out while the request was in flight.
+  if (!current || authHeader.value !== credentials) return
   // Another user has logged in after the previous user's credentials stopped working.
-  if (me.value && me.value.user !== known.user && !me.value.wantsAdmin) return restart()
-  openHistory(known.user)
-  me.value = known
+  if (session.value && session.value.user !== current.user && !session.value.wantsAdmin) return restart()
+  openHistory(current.user)
+  session.value = current
   needsLogin.value = false
-  if (!known.wantsAdmin) await loadDatabases()
+  if (!current.wantsAdmin) await loadDatabases()
 }
 
 export async function loadDatabases() {
-  const all = await column('SHOW DATABASES').catch(() => null)
-  if (all) databases.value = [...all.filter(name => name !== me.value?.monitor), ...all.filter(name => name === me.value?.monitor)]
+  const all = await queryColumn('SHOW DATABASES').catch(() => null)
+  if (all) databases.value = [...all.filter(name => name !== session.value?.monitor), ...all.filter(name => name === session.value?.monitor)]
 }
 
-/** Reloads the page at its start address, so that no cache, result or pending request outlives a session. */
+/** Reloads the console at its home URL, so that no cache, result or pending request outlives a session. */
 function restart() {
   clearHistory()
-  login.value = me.value = databases.value = null
+  authHeader.value = session.value = databases.value = null
   needsLogin.value = false
   history.replaceState(null, '', location.pathname)
   location.reload()
 }
 
-export function leave() {
+export function logOut() {
   sessionStorage.removeItem('tidemark-login')
   restart()
 }
 
-const THEME = 'tidemark-theme'
+const THEME_KEY = 'tidemark-theme'
 const system = matchMedia('(prefers-color-scheme: dark)')
-const chosenTheme = () => localStorage.getItem(THEME)
+const savedTheme = () => localStorage.getItem(THEME_KEY)
 
-/** As the system is, until somebody chooses. */
-export const isDark = signal(chosenTheme() ? chosenTheme() === 'dark' : system.matches)
+/** Follows the system theme until the user selects one. */
+export const isDark = signal(savedTheme() ? savedTheme() === 'dark' : system.matches)
 system.addEventListener('change', () => {
-  if (!chosenTheme()) isDark.value = system.matches
+  if (!savedTheme()) isDark.value = system.matches
 })
 effect(() => void (document.documentElement.dataset.theme = isDark.value ? 'dark' : 'light'))
 
-export function switchTheme() {
+export function toggleTheme() {
   isDark.value = !isDark.value
-  localStorage.setItem(THEME, isDark.value ? 'dark' : 'light')
+  localStorage.setItem(THEME_KEY, isDark.value ? 'dark' : 'light')
 }
 
-/** `navigator.clipboard` is there on HTTPS and localhost only. */
-export function copy(text: string, what: string) {
-  const done = () => say(`${what} copied`)
-  if (navigator.clipboard) return void navigator.clipboard.writeText(text).then(done, () => say('The browser does not let this page copy.'))
+/**
+ * Copies text, falling back to `execCommand` because `navigator.clipboard` exists only on HTTPS and
+ * localhost.
+ */
+export function copyToClipboard(text: string, label: string) {
+  const done = () => showToast(`${label} copied`)
+  if (navigator.clipboard) return void navigator.clipboard.writeText(text).then(done, () => showToast('The browser denied access to the clipboard.'))
   const area = Object.assign(document.createElement('textarea'), { value: text })
   document.body.append(area)
   area.select()
   const isCopied = document.execCommand('copy')
   area.remove()
   if (isCopied) done()
-  else say('The browser does not let this page copy.')
+  else showToast('The browser denied access to the clipboard.')
 }

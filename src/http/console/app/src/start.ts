@@ -1,26 +1,26 @@
-// Brings the page's parts together. While nodes are upgraded behind one address, they may come from two versions: then the
-// page is loaded again, a few times at most.
-const AGAIN = 'tidemark-loaded-again'
-const AGAIN_MAX = 3
+// Loads the application. During a rolling upgrade behind a load balancer, the assets may come from different
+// versions. In that case the page reloads, up to `RELOADS_MAX` times.
+const RELOAD_COUNT_KEY = 'tidemark-loaded-again'
+const RELOADS_MAX = 3
 
 async function start() {
-  const wanted = document.querySelector<HTMLMetaElement>('meta[name=build]')!.content
-  // The bundler leaves this name alone.
+  const expectedBuild = document.querySelector<HTMLMetaElement>('meta[name=build]')!.content
+  // Importing through a variable stops the bundler from inlining app.js.
   const name = './app.js'
   const app = await import(name)
-  if (app.build !== wanted || !app.hasItsLibraries) throw new Error('parts of two versions')
-  sessionStorage.removeItem(AGAIN)
+  if (app.build !== expectedBuild || !app.vendorMatches) throw new Error('console assets are from different builds')
+  sessionStorage.removeItem(RELOAD_COUNT_KEY)
   app.start()
 }
 
 start().catch(error => {
   console.error(error)
-  const times = Number(sessionStorage.getItem(AGAIN) ?? 0)
-  if (times < AGAIN_MAX) {
-    sessionStorage.setItem(AGAIN, String(times + 1))
+  const reloads = Number(sessionStorage.getItem(RELOAD_COUNT_KEY) ?? 0)
+  if (reloads < RELOADS_MAX) {
+    sessionStorage.setItem(RELOAD_COUNT_KEY, String(reloads + 1))
     return location.reload()
   }
-  sessionStorage.removeItem(AGAIN)
+  sessionStorage.removeItem(RELOAD_COUNT_KEY)
   document.getElementById('app')!.textContent =
-    'The parts of this page do not fit together. Nodes of two versions may answer here: load it again in a moment.'
+    'Failed to load the console. The cluster may be in the middle of an upgrade. Reload the page in a moment.'
 })

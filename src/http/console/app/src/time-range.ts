@@ -1,17 +1,17 @@
-// Time ranges: those in the address, those that users type, and the one that a chart shows. Times are in ms.
+// Parses time ranges from the URL and from user input, and computes chart axes. Times are in milliseconds.
 
 export type Range = [from: number, to: number]
 
 const UNIT_MS: Record<string, number> = { s: 1e3, m: 6e4, h: 36e5, d: 864e5, w: 6048e5 }
 const UNIT_MONTHS: Record<string, number> = { mo: 1, y: 12 }
 
-/** Accepted spellings of each unit. The first is the one used in addresses. */
+/** Accepted spellings of each unit. URLs use the first. */
 const SPELLINGS = [
   's sec secs second seconds', 'm min mins minute minutes', 'h hr hrs hour hours', 'd day days', 'w week weeks',
   'mo month months', 'y year years',
 ].map(names => names.split(' '))
 
-/** Goes back by calendar months. A day that the target month lacks becomes its last day. */
+/** Subtracts calendar months, clamping the day to the end of the target month. */
 function monthsBefore(time: number, months: number): number {
   const date = new Date(time)
   const day = date.getUTCDate()
@@ -20,8 +20,8 @@ function monthsBefore(time: number, months: number): number {
   return date.getTime()
 }
 
-/** Resolves a time of the address: `now`, `now-1h30m`, or ms since 1970. Returns NaN for anything else. */
-export function instant(text: string, now = Date.now()): number {
+/** Resolves a time from the URL: `now`, `now-1h30m`, or epoch milliseconds. Returns NaN for anything else. */
+export function resolveTime(text: string, now = Date.now()): number {
   if (!/^now(?:-(?:\d+(?:mo|[smhdwy]))+)?$/.test(text)) return Number(text)
   let time = now
   for (const [, count, unit] of text.matchAll(/(\d+)([a-z]+)/g))
@@ -30,7 +30,7 @@ export function instant(text: string, now = Date.now()): number {
 }
 
 /** Converts a duration such as `1 hour 30 min` to `now-1h30m`. */
-function typedDuration(text: string): string | null {
+function parseDuration(text: string): string | null {
   if (!/^(?:\d+\s*[a-z]+\s*)+$/i.test(text)) return null
   let duration = ''
   for (const [, count, name] of text.matchAll(/(\d+)\s*([a-z]+)/gi)) {
@@ -42,10 +42,10 @@ function typedDuration(text: string): string | null {
   return 'now-' + duration
 }
 
-/** Converts `now`, `now-6h` or an ISO 8601 date with an optional time and offset to a time of the address. */
-function typedTime(text: string, isUtc: boolean): string | null {
+/** Converts `now`, `now-6h` or an ISO 8601 date with an optional time and offset to the URL format. */
+function parseTime(text: string, isUtc: boolean): string | null {
   if (/^now$/i.test(text)) return 'now'
-  if (/^now\s*-/i.test(text)) return typedDuration(text.replace(/^now\s*-\s*/i, ''))
+  if (/^now\s*-/i.test(text)) return parseDuration(text.replace(/^now\s*-\s*/i, ''))
   const parts = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d?)(:\d\d(?::\d\d(?:\.\d+)?)?)(Z|[+-]\d\d:\d\d)?)?$/.exec(text)
   if (!parts) return null
   const [, date, hour = '0', rest = ':00', offset = isUtc ? 'Z' : ''] = parts
@@ -56,13 +56,13 @@ function typedTime(text: string, isUtc: boolean): string | null {
 
 /**
  * Parses a typed range: `90m`, `last 3 months`, `2026-12-01 to 2026-12-03 12:00`. A time without an offset is
- * in UTC or in the browser's zone, as `isUtc` says. Returns null for an invalid or empty range.
+ * in UTC or in the browser's zone, depending on `isUtc`. Returns null for an invalid or empty range.
  */
-export function typedRange(text: string, isUtc: boolean, now = Date.now()): { from: string; to: string } | null {
+export function parseRange(text: string, isUtc: boolean, now = Date.now()): { from: string; to: string } | null {
   const [start, end = 'now', ...more] = text.trim().split(/\s+(?:to|until|–|-(?=\s+(?:\d{4}-|now)))\s+/i)
-  const from = (end === 'now' && typedDuration(start.replace(/^last\s*/i, ''))) || typedTime(start, isUtc)
-  const to = typedTime(end, isUtc)
-  return from && to && !more.length && instant(from, now) < instant(to, now) ? { from, to } : null
+  const from = (end === 'now' && parseDuration(start.replace(/^last\s*/i, ''))) || parseTime(start, isUtc)
+  const to = parseTime(end, isUtc)
+  return from && to && !more.length && resolveTime(from, now) < resolveTime(to, now) ? { from, to } : null
 }
 
 const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14_400, 21_600, 43_200, 86_400, 604_800]
@@ -70,13 +70,13 @@ const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14
 /** Returns the shortest window, in seconds, that covers a range of `ms` with at most `points` windows. */
 export const stepFor = (ms: number, points: number) => STEPS.find(step => step * 1000 * points >= ms) ?? 2_592_000
 
-/** Rows that cover less of a query's range than this would be unreadable, as with `WHERE time > 0`. */
+/** Rows that cover a smaller fraction of the query's range would be unreadable, as with `WHERE time > 0`. */
 const COVERAGE_MIN = 0.02
 const SINGLE_TIME_MARGIN_MS = 30_000
 
 /**
  * Returns the range of a chart's time axis: the query's bounds, widened to include every row. The time
- * picker's bounds always hold. Bounds written in the query are dropped if the rows cover very little of them.
+ * picker's bounds always apply. Bounds written in the query are dropped if the rows cover very little of them.
  */
 export function axisRange(bounds: { from: number | null; to: number | null }, rows: Range, usesPicker: boolean, now: number): Range {
   const [first, last] = rows

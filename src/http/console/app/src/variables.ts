@@ -1,4 +1,4 @@
-// Grafana's query variables, rewritten to the bound parameters that the console sends with every query.
+// Rewrites Grafana's query variables to the bound parameters that the console sends with every query.
 
 const GRAFANA = new Map([
   ['timeFilter', 'time >= $from AND time < $to'], ['__interval', '$step'], ['interval', '$step'], ['__interval_ms', '$step_ms'],
@@ -16,7 +16,7 @@ export type Expanded = {
   /** Whether the query depends on the time picker's range. */
   usesPicker: boolean
   usesStep: boolean
-  /** Rewrites the position in a parse error so that it refers to the text that the user wrote. */
+  /** Rewrites the position in a parse error so that it refers to the original query. */
   relocate(error: string): string
 }
 
@@ -38,7 +38,7 @@ export function expand(q: string): Expanded {
   const relocate = (error: string) => error.replace(/at line (\d+), char (\d+)$/, (_, line: string, char: string) => {
     // The server counts from the first character that is not white space.
     const linesBefore = text.trimStart().split('\n').slice(0, Number(line) - 1)
-    const offset = text.length - text.trimStart().length + linesBefore.reduce((sum, one) => sum + one.length + 1, 0) + Number(char) - 1
+    const offset = text.length - text.trimStart().length + linesBefore.reduce((sum, previous) => sum + previous.length + 1, 0) + Number(char) - 1
     const shift = edits.reduce((sum, { at, before, after }) =>
       sum + (offset >= at + after ? after - before : Math.max(0, offset - at)), 0)
     const lines = q.padEnd(offset - shift).slice(0, offset - shift).split('\n')
@@ -47,7 +47,9 @@ export function expand(q: string): Expanded {
   return { text, usesPicker: used.has('$from') || used.has('$to'), usesStep: used.has('$step'), relocate }
 }
 
-/** Whether a comment may hold a password. The server's parser skips comments, so it cannot tell. */
+/**
+ * Returns whether a comment may contain a password. The server's parser skips comments, so it cannot check.
+ */
 export const hasSecretInComment = (q: string) =>
   [...q.matchAll(TOKEN)].some(([token]) => /^(?:--|\/\*)/.test(token) && /password|:\/\/\S*[@?]/i.test(token))
 

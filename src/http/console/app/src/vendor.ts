@@ -1,4 +1,4 @@
-// What the console uses of its libraries, in a file of its own: it changes only when they do.
+// Re-exports third-party code as a separate bundle, which changes only when the libraries do.
 export { Fragment, render } from 'preact'
 export { jsx, jsxs } from 'preact/jsx-runtime'
 export { useEffect, useLayoutEffect, useMemo, useRef, useState } from 'preact/hooks'

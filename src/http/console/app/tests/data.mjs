@@ -1,8 +1,8 @@
-// Points for tests: what Telegraf sends of machines.
+// Test data that resembles Telegraf's host metrics.
 const REGIONS = ['eu-west-1', 'eu-central-1', 'us-east-1', 'us-west-2', 'ap-northeast-1']
 
-/** `hosts` machines, a point a minute, up to now. */
-export function machines(hosts, hours) {
+/** Generates one point per minute and host for the last `hours` hours. */
+export function cpuPoints(hosts, hours) {
   const lines = [], now = Math.floor(Date.now() / 60_000) * 60_000
   for (let minute = hours * 60; minute >= 0; minute--)
     for (let host = 0; host < hosts; host++) {

@@ -1,22 +1,22 @@
-// The functions behind Explore, without a browser.
+// Unit tests for the Explore page's helpers. They need no browser.
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
 import { load } from './load.mjs'
 
-// A zone that differs from UTC, wherever the tests run.
+// Use a time zone other than UTC, wherever the tests run.
 process.env.TZ = 'Asia/Tokyo'
 
-const [{ axisRange, instant, typedRange }, { segmentsOf }, { expand }, { jsonOf, sortedRows }, history, { isRunnable }] =
+const [{ axisRange, resolveTime, parseRange }, { splitAtGaps }, { expand }, { toJson, sortedRows }, history, { isRunnable }] =
   await Promise.all(['time-range', 'segments', 'variables', 'rows', 'history', 'open-query'].map(load))
 
 const NOW = Date.parse('2026-05-31T12:00Z')
 
 function checkRange(text, isUtc, from, to = '2026-05-31T12:00Z') {
-  const range = typedRange(text, isUtc, NOW)
-  assert.deepEqual(range && [instant(range.from, NOW), instant(range.to, NOW)], [Date.parse(from), Date.parse(to)], text)
+  const range = parseRange(text, isUtc, NOW)
+  assert.deepEqual(range && [resolveTime(range.from, NOW), resolveTime(range.to, NOW)], [Date.parse(from), Date.parse(to)], text)
 }
 
-test('a typed duration counts every part in its own unit', () => {
+test('durations with several units are parsed', () => {
   checkRange('90m', true, '2026-05-31T10:30Z')
   checkRange('1h30m', true, '2026-05-31T10:30Z')
   checkRange('Last 1 hour 30 min', true, '2026-05-31T10:30Z')
@@ -27,7 +27,7 @@ test('a typed duration counts every part in its own unit', () => {
   checkRange('now - 6h', true, '2026-05-31T06:00Z')
 })
 
-test('typed times follow the UTC switch unless they have an offset', () => {
+test('times without an offset follow the UTC setting', () => {
   checkRange('2026-05-01 to 2026-05-03 9:00', true, '2026-05-01T00:00Z', '2026-05-03T09:00Z')
   checkRange('2026-05-01 - 2026-05-03 9:00', false, '2026-04-30T15:00Z', '2026-05-03T00:00Z')
   checkRange('2026-05-01T02:00:00+02:00', false, '2026-05-01T00:00Z')
@@ -37,7 +37,7 @@ test('an ambiguous, invalid or empty range is rejected', () => {
   for (const text of [
     '', 'soon', '5', '3M', '500ms', '2 moons', '1.5h', '1h30', '0m', '999999y', '05/01/2026', '2026-02-30', '2026-13-01', '2026-05-01 25:00',
     '2026-05-03 to 2026-05-01', '2026-05-01 to 2026-05-02 to 2026-05-03',
-  ]) assert.equal(typedRange(text, true, NOW), null, text)
+  ]) assert.equal(parseRange(text, true, NOW), null, text)
 })
 
 test('the time axis follows the query and includes every row', () => {
@@ -54,7 +54,7 @@ test('the time axis follows the query and includes every row', () => {
 
 test('a series is split at outages and nulls, but not at jitter', () => {
   const check = (times, expected, values = times) =>
-    assert.deepEqual(segmentsOf(times, values).map(segment => segment.map(at => times[at])), expected)
+    assert.deepEqual(splitAtGaps(times, values).map(segment => segment.map(at => times[at])), expected)
   check([], [])
   check([0, 1, 2, 27, 28, 29], [[0, 2], [27, 29]])
   check([0, 1, 2, 3, 4, 30, 60], [[0, 4], [30, 30], [60, 60]])
@@ -93,12 +93,12 @@ test('rows sort by value, with nulls last', () => {
 test('the JSON view is valid, exact and bounded', () => {
   const first = { name: 'm', tags: { host: 'a"' }, columns: ['time', 'v'], values: [[1, 'x'], [2, null]] }
   const series = [{ statement: 0, ...first }, { statement: 1, columns: ['v'], values: [[9007199254740993n], [5]] }]
-  assert.deepEqual(JSON.parse(jsonOf(series, 2)), { results: [{ statement_id: 0, series: [first] }] })
-  assert.match(jsonOf(series, 3), /\[9007199254740993\]\n/)
-  assert.equal(JSON.parse(jsonOf(series, 3)).results[1].series[0].values.length, 1)
+  assert.deepEqual(JSON.parse(toJson(series, 2)), { results: [{ statement_id: 0, series: [first] }] })
+  assert.match(toJson(series, 3), /\[9007199254740993\]\n/)
+  assert.equal(JSON.parse(toJson(series, 3)).results[1].series[0].values.length, 1)
 })
 
-test('the history is shown only to the user who made it', () => {
+test('query history is visible only to its owner', () => {
   const queriesOf = user => {
     history.openHistory(user)
     return history.queryHistory.value.map(entry => entry.q)
@@ -106,12 +106,12 @@ test('the history is shown only to the user who made it', () => {
   localStorage.setItem('tidemark-queries', '[{"q":"without an owner","db":"d","at":1}]')
   assert.deepEqual(queriesOf(null), ['without an owner'])
   assert.deepEqual(queriesOf('root'), [])
-  history.remember({ q: 'of root', db: 'd' })
+  history.addToHistory({ q: 'of root', db: 'd' })
   assert.deepEqual(queriesOf('root'), ['of root'])
   assert.deepEqual(queriesOf('eva'), [])
   assert.equal(localStorage.getItem('tidemark-queries'), null)
 })
 
-test('a shortened or redacted statement cannot be opened', () => {
+test('a truncated or redacted statement cannot be opened', () => {
   assert.deepEqual(['SELECT v FROM m', 'SELECT v FR…', 'SET PASSWORD FOR u = [REDACTED]'].map(isRunnable), [true, false, false])
 })

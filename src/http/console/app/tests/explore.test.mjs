@@ -1,72 +1,72 @@
-// The console in a real browser, against real servers: what people do with it.
+// Browser tests for the Explore page, run against real servers.
 import assert from 'node:assert/strict'
 import { readFileSync } from 'node:fs'
 import { after, before, test } from 'node:test'
-import { accessibilityProblems, closeBrowser, onPage, openPage, picture, startServer } from './support.mjs'
-import { machines } from './data.mjs'
+import { accessibilityProblems, closeBrowser, screenshotOnFailure, openPage, screenshot, startServer } from './support.mjs'
+import { cpuPoints } from './data.mjs'
 
-let data, empty, page
-const on = test => onPage(() => page, test)
-const query = (q, more = '') => `ui/#explore?db=telegraf&from=now-6h${more}&q=${encodeURIComponent(q)}`
+let server, empty, page
+const withPage = test => screenshotOnFailure(() => page, test)
+const exploreUrl = (q, extraParams = '') => `ui/#explore?db=telegraf&from=now-6h${extraParams}&q=${encodeURIComponent(q)}`
 const BY_REGION = 'SELECT mean(usage_user) FROM cpu WHERE time >= $from AND time < $to GROUP BY time($step), region'
 
 before(async () => {
-  ;[data, empty] = await Promise.all([startServer(), startServer()])
-  await data.query('CREATE DATABASE telegraf')
-  assert.deepEqual(await data.write('telegraf', machines(20, 6)), { status: 204, text: '' })
+  ;[server, empty] = await Promise.all([startServer(), startServer()])
+  await server.query('CREATE DATABASE telegraf')
+  assert.deepEqual(await server.write('telegraf', cpuPoints(20, 6)), { status: 204, text: '' })
 })
 after(async () => {
-  await Promise.all([data?.remove(), empty?.remove()])
+  await Promise.all([server?.remove(), empty?.remove()])
   await closeBrowser()
 })
 
-test('an empty server shows its first chart after one click', on(async () => {
+test('an empty server shows its first chart after one click', withPage(async () => {
   page = await openPage({ extraHTTPHeaders: { Accept: 'text/html' } })
   await page.goto(empty.url)
   await page.getByText('No data yet').waitFor()
-  await page.getByRole('button', { name: 'Write them and show me' }).click()
+  await page.getByRole('button', { name: 'Write sample data' }).click()
   await page.locator('.u-over').waitFor()
   await page.getByRole('button', { name: 'Nairobi' }).waitFor()
-  await picture(page, 'first-chart')
+  await screenshot(page, 'first-chart')
 }))
 
-test('a query is written, completed and run by keyboard alone', on(async () => {
+test('a query can be completed and run with the keyboard', withPage(async () => {
   page = await openPage()
-  await page.goto(data.url + 'ui/')
+  await page.goto(server.url + 'ui/')
   await page.locator('.tree details').first().waitFor()
-  const choose = async (text, wanted) => {
+  const acceptCompletion = async (text, expected) => {
     await page.keyboard.type(text)
-    await page.locator('.cm-tooltip-autocomplete li[aria-selected]', { hasText: wanted }).waitFor()
-    // The list takes no key in its first moment, so that it never swallows what was typed for the text.
+    await page.locator('.cm-tooltip-autocomplete li[aria-selected]', { hasText: expected }).waitFor()
+    // The completion list ignores keys just after it opens, so that it does not intercept normal typing.
     await page.waitForTimeout(120)
     await page.keyboard.press('Enter')
   }
   await page.keyboard.press('/')
-  await choose('sel', 'SELECT')
-  await choose(' mean(usage_us', 'usage_user')
-  await choose(') from ', 'cpu')
-  await choose(" where hostname = 'host_1", 'host_1')
+  await acceptCompletion('sel', 'SELECT')
+  await acceptCompletion(' mean(usage_us', 'usage_user')
+  await acceptCompletion(') from ', 'cpu')
+  await acceptCompletion(" where hostname = 'host_1", 'host_1')
   await page.keyboard.type(' AND time >= $from AND time < $to group by time($step)')
   await page.keyboard.press('Escape')
   await page.keyboard.press('Control+Enter')
   await page.locator('.u-over').waitFor()
-  const asked = new URLSearchParams(new URL(page.url()).hash.split('?')[1]).get('q')
-  assert.match(asked, /^SELECT mean\(usage_user\) from cpu where hostname = 'host_1\d*' AND time/)
+  const submitted = new URLSearchParams(new URL(page.url()).hash.split('?')[1]).get('q')
+  assert.match(submitted, /^SELECT mean\(usage_user\) from cpu where hostname = 'host_1\d*' AND time/)
 }))
 
-test('a mistake is marked where it stands', on(async () => {
-  await page.goto(data.url + query('SELECT mean(usage_user)\nFORM cpu'))
+test('a syntax error is underlined at its position', withPage(async () => {
+  await page.goto(server.url + exploreUrl('SELECT mean(usage_user)\nFORM cpu'))
   await page.getByRole('alert').filter({ hasText: 'found FORM' }).waitFor()
   assert.deepEqual(await page.locator('.cm-lintRange-error').allTextContents(), ['FORM'])
 }))
 
-test('dragging over the chart zooms, the address follows, and back returns', on(async () => {
-  await page.goto(data.url + query(BY_REGION))
+test('dragging zooms and updates the URL, and Back undoes it', withPage(async () => {
+  await page.goto(server.url + exploreUrl(BY_REGION))
   await page.getByRole('button', { name: 'eu-west-1' }).waitFor()
   const box = await page.locator('.u-over').boundingBox()
   await page.mouse.move(box.x + 520, box.y + 130)
   await page.locator('.tip b').waitFor()
-  await picture(page, 'explore')
+  await screenshot(page, 'explore')
   await page.mouse.move(box.x + 300, box.y + 100)
   await page.mouse.down()
   await page.mouse.move(box.x + 420, box.y + 120, { steps: 5 })
@@ -76,60 +76,60 @@ test('dragging over the chart zooms, the address follows, and back returns', on(
   await page.waitForURL(/from=now-6h/)
 }))
 
-test('a table is shown and downloaded', on(async () => {
+test('a result is shown as a table and downloads as CSV', withPage(async () => {
   await page.getByRole('tab', { name: 'Table' }).click()
   await page.locator('.grid td').first().waitFor()
   const [download] = await Promise.all([page.waitForEvent('download'), page.getByRole('button', { name: 'CSV' }).click()])
   assert.match(readFileSync(await download.path(), 'utf8'), /^\uFEFFname,tags,time,mean\ncpu,region=/)
 }))
 
-test('in a spreadsheet texts stay texts', on(async () => {
-  await data.query('CREATE DATABASE texts')
-  await data.write('texts', 'm,host=-a s="=1+1",v=-5 1797915880586000000')
-  await page.goto(`${data.url}ui/#explore?db=texts&view=table&q=${encodeURIComponent('SELECT host, s, v FROM m')}`)
+test('CSV export escapes strings that look like formulas', withPage(async () => {
+  await server.query('CREATE DATABASE texts')
+  await server.write('texts', 'm,host=-a s="=1+1",v=-5 1797915880586000000')
+  await page.goto(`${server.url}ui/#explore?db=texts&view=table&q=${encodeURIComponent('SELECT host, s, v FROM m')}`)
   await page.getByRole('cell', { name: '=1+1' }).waitFor()
   const [download] = await Promise.all([page.waitForEvent('download'), page.getByRole('button', { name: 'CSV' }).click()])
   assert.equal(readFileSync(await download.path(), 'utf8'), "\uFEFFname,tags,time,host,s,v\nm,,2026-12-22 05:04:40.586,'-a,'=1+1,-5\n")
 }))
 
-/** For each fraction of the plot's width, whether the first line is drawn there. */
+/** Returns whether the first line is drawn at each fraction of the plot's width. */
 const isDrawnAt = fractions => page.locator('.u-over').evaluate((over, fractions) => {
   const canvas = over.closest('.uplot').querySelector('canvas')
   return fractions.map(fraction => {
-    const { data } = canvas.getContext('2d').getImageData(over.offsetLeft + fraction * over.offsetWidth, over.offsetTop, 2, over.offsetHeight)
+    const { data: server } = canvas.getContext('2d').getImageData(over.offsetLeft + fraction * over.offsetWidth, over.offsetTop, 2, over.offsetHeight)
     // The line is teal, and the grid is gray.
-    return data.some((red, at) => at % 4 === 0 && data[at + 3] > 100 && data[at + 1] - red > 60)
+    return server.some((red, at) => at % 4 === 0 && server[at + 3] > 100 && server[at + 1] - red > 60)
   })
 }, fractions)
 
-async function open(db, q, more = '') {
+async function open(db, q, extraParams = '') {
   await page.goto('about:blank')
-  await page.goto(`${data.url}ui/#explore?db=${db}${more}&q=${encodeURIComponent(q)}`)
+  await page.goto(`${server.url}ui/#explore?db=${db}${extraParams}&q=${encodeURIComponent(q)}`)
 }
 
 /** Opens a chart and waits until uPlot has laid it out and painted it. */
-async function openChart(...address) {
-  await open(...address)
+async function openChart(...target) {
+  await open(...target)
   await page.locator('.u-over').waitFor()
   await page.evaluate(() => new Promise(requestAnimationFrame))
 }
 
 const OLD = Date.parse('2020-01-01T00:00Z')
 
-test('rows outside the range of the picker are drawn, and can be zoomed', on(async () => {
-  await data.query('CREATE DATABASE old')
+test('rows outside the picker range are plotted and zoomable', withPage(async () => {
+  await server.query('CREATE DATABASE old')
   const minutes = Array.from({ length: 100 }, (_, at) => at).filter(at => at < 40 || at > 65)
-  await data.write('old', minutes.map(at => `m v=${at % 7} ${OLD + at * 60_000}`).join('\n'), '&precision=ms')
+  await server.write('old', minutes.map(at => `m v=${at % 7} ${OLD + at * 60_000}`).join('\n'), '&precision=ms')
   await openChart('old', 'SELECT * FROM m LIMIT 100')
   assert.deepEqual(await isDrawnAt([0.02, 0.98]), [true, true])
   await openChart('old', "SELECT v FROM m WHERE time >= '2020-01-01' AND time < '2020-01-01T03:20:00Z'")
   assert.deepEqual(await isDrawnAt([0.02, 0.45, 0.6]), [true, true, false])
-  await page.getByRole('button', { name: 'Closer' }).click()
+  await page.getByRole('button', { name: 'Zoom in' }).click()
   await page.getByRole('button', { name: 'Reset zoom' }).waitFor()
-  await picture(page, 'own-range')
+  await screenshot(page, 'own-range')
 }))
 
-test('an outage is drawn as a gap', on(async () => {
+test('an outage is drawn as a gap', withPage(async () => {
   const range = `&from=${OLD}&to=${OLD + 100 * 60_000}`
   await openChart('old', 'SELECT mean(v) FROM m WHERE time >= $from AND time < $to GROUP BY time($step) FILL(none)', range)
   assert.deepEqual(await isDrawnAt([0.2, 0.5, 0.8]), [true, false, true])
@@ -138,25 +138,25 @@ test('an outage is drawn as a gap', on(async () => {
   assert.equal(await page.locator('.spark polyline').count(), 2)
 }))
 
-test('a query pasted from Grafana runs', on(async () => {
+test('a query pasted from Grafana runs', withPage(async () => {
   await open('telegraf', 'SELECT mean("usage_user") FROM "autogen"."cpu" WHERE $timeFilter GROUP BY time($__interval), "region"::tag fill(null)')
   await page.getByRole('button', { name: 'eu-west-1' }).waitFor()
-  await picture(page, 'grafana')
+  await screenshot(page, 'grafana')
   await open('telegraf', 'SELECT usage_user FROM cpu WHERE $timeFilter GRUOP BY region')
   await page.locator('.cm-lintRange-error', { hasText: /^GRUOP$/ }).waitFor()
 }))
 
-test('data in another retention policy is pointed out and shown', on(async () => {
-  await data.query('CREATE DATABASE tiers; CREATE RETENTION POLICY week ON tiers DURATION 1w REPLICATION 1')
-  await data.write('tiers', `m,host=a load=1 ${Date.now() - 60_000}`, '&rp=week&precision=ms')
-  await page.goto(data.url + 'ui/#schema?db=tiers')
+test('an empty view links to retention policies with data', withPage(async () => {
+  await server.query('CREATE DATABASE tiers; CREATE RETENTION POLICY week ON tiers DURATION 1w REPLICATION 1')
+  await server.write('tiers', `m,host=a load=1 ${Date.now() - 60_000}`, '&rp=week&precision=ms')
+  await page.goto(server.url + 'ui/#schema?db=tiers')
   await page.getByRole('button', { name: 'Show week' }).click()
   await page.getByRole('link', { name: /^load/ }).click()
   await page.locator('.u-over').waitFor()
-  await page.getByTitle('Draw load').waitFor()
+  await page.getByTitle('Plot load').waitFor()
   await page.getByLabel('Retention policy').selectOption('autogen (default)')
   await page.getByRole('button', { name: 'Show week' }).waitFor()
-  await picture(page, 'policies')
+  await screenshot(page, 'policies')
 }))
 
 async function runText(text) {
@@ -167,42 +167,42 @@ async function runText(text) {
   await page.keyboard.press('Control+Enter')
 }
 
-test('a comment does not hide a DROP from the confirmation', on(async () => {
-  await data.query('CREATE DATABASE doomed')
+test('a comment does not hide a DROP from the confirmation', withPage(async () => {
+  await server.query('CREATE DATABASE doomed')
   await open('telegraf', '/* x */ DROP DATABASE doomed')
   await page.getByRole('button', { name: /^Run/ }).click()
   await page.getByRole('dialog').getByRole('button', { name: 'Cancel' }).click()
-  assert.match(JSON.stringify(await data.query('SHOW DATABASES')), /doomed/)
+  assert.match(JSON.stringify(await server.query('SHOW DATABASES')), /doomed/)
 }))
 
-test('keywords in a string do not make a query a change', on(async () => {
+test('keywords in a string literal do not block a query', withPage(async () => {
   await open('texts', "SELECT v FROM m WHERE host != 'into; drop password'", '&view=table')
   await page.getByRole('cell', { name: '-5' }).waitFor()
 }))
 
-test('a sorted table refreshes itself, and is shown as JSON', on(async () => {
-  await data.query('CREATE DATABASE live')
-  await data.write('live', 'm v=10 1\nm v=9 2')
+test('auto-refresh keeps the sort order, and the JSON view works', withPage(async () => {
+  await server.query('CREATE DATABASE live')
+  await server.write('live', 'm v=10 1\nm v=9 2')
   await open('live', 'SELECT v FROM m', '&view=table')
   await page.getByTitle('Sort by v').click()
   await page.locator('.cm-content').click()
   await page.keyboard.type(' -- 1')
   await page.getByLabel('Auto-refresh').selectOption('1s')
-  await data.write('live', 'm v=8 3')
+  await server.write('live', 'm v=8 3')
   await page.getByRole('cell', { name: '8', exact: true }).waitFor()
   assert.deepEqual(await page.locator('.grid td.n').allTextContents(), ['8', '9', '10'])
   assert.equal(await page.locator('.cm-content').textContent(), 'SELECT v FROM m -- 1')
-  await picture(page, 'table')
+  await screenshot(page, 'table')
   await page.getByRole('tab', { name: 'JSON' }).click()
   const { results } = JSON.parse(await page.getByLabel('Result as JSON').textContent())
   assert.deepEqual(results[0].series[0].values.map(row => row[1]), [10, 9, 8])
-  await picture(page, 'json')
+  await screenshot(page, 'json')
   await page.getByLabel('Auto-refresh').selectOption('')
 }))
 
-test('auto-refresh keeps the error of a failed change', on(async () => {
-  await data.query('CREATE DATABASE steady')
-  await data.write('steady', 'm v=7 1')
+test('auto-refresh keeps the error of a failed statement', withPage(async () => {
+  await server.query('CREATE DATABASE steady')
+  await server.write('steady', 'm v=7 1')
   page = await openPage()
   await open('steady', 'SELECT v FROM m', '&view=table&refresh=1s')
   await page.getByRole('cell', { name: '7', exact: true }).waitFor()
@@ -214,9 +214,9 @@ test('auto-refresh keeps the error of a failed change', on(async () => {
   assert.deepEqual(await page.getByRole('alert').allTextContents(), ['user not found'])
 }))
 
-test('a password in a comment stays out of the address and the history', on(async () => {
-  await data.query('CREATE DATABASE remarks')
-  await data.write('remarks', 'm v=7 1')
+test('a password in a comment stays out of the URL and history', withPage(async () => {
+  await server.query('CREATE DATABASE remarks')
+  await server.write('remarks', 'm v=7 1')
   page = await openPage()
   await open('remarks', '', '&view=table')
   await runText("/* CREATE USER u WITH PASSWORD 'hunter2'; */ SELECT v FROM m")
@@ -224,72 +224,72 @@ test('a password in a comment stays out of the address and the history', on(asyn
   assert.doesNotMatch(await page.evaluate(() => location.hash + JSON.stringify(localStorage)), /hunter2/)
 }))
 
-test('the confirmation of a delete says that it ignores the chosen retention policy', on(async () => {
-  await data.query('CREATE DATABASE both; CREATE RETENTION POLICY week ON both DURATION 1w REPLICATION 1')
-  await data.write('both', 'm v=1')
+test('the DELETE confirmation warns about all retention policies', withPage(async () => {
+  await server.query('CREATE DATABASE both; CREATE RETENTION POLICY week ON both DURATION 1w REPLICATION 1')
+  await server.write('both', 'm v=1')
   await open('both', '', '&rp=week')
   await runText('DELETE FROM m')
   const title = await page.getByRole('dialog').getByRole('heading').textContent()
-  await page.getByRole('button', { name: 'Run it' }).click()
-  await page.getByText('Done; there is nothing to show.').waitFor()
-  assert.deepEqual(await data.query('SELECT v FROM autogen.m', { db: 'both' }), [{ statement_id: 0 }])
+  await page.getByRole('button', { name: 'Confirm' }).click()
+  await page.getByText('No rows returned').waitFor()
+  assert.deepEqual(await server.query('SELECT v FROM autogen.m', { db: 'both' }), [{ statement_id: 0 }])
   assert.match(title, /every retention policy of both/)
 }))
 
-test('a file with rejected lines is not reported as written', on(async () => {
-  const server = await startServer()
+test('a file with rejected lines is not reported as imported', withPage(async () => {
+  const fresh = await startServer()
   try {
     page = await openPage()
-    await page.goto(server.url + 'ui/')
+    await page.goto(fresh.url + 'ui/')
     await page.locator('input[type=file]').setInputFiles({ name: 'a.csv', mimeType: 'text/csv', buffer: Buffer.from('time,v\n1,2\n') })
-    await page.getByRole('button', { name: 'Run it' }).click()
-    assert.equal(await page.locator('.note').textContent(), 'a.csv has rejected lines')
+    await page.getByRole('button', { name: 'Confirm' }).click()
+    assert.equal(await page.locator('.toast').textContent(), 'a.csv has rejected lines')
     await page.getByRole('listitem').filter({ hasText: '×' }).first().waitFor()
   } finally {
-    await server.remove()
+    await fresh.remove()
   }
 }))
 
-test('thousands of measurements do not weigh on a page', on(async () => {
-  await data.query('CREATE DATABASE many')
-  await data.write('many', Array.from({ length: 5000 }, (_, at) => `kind_${at},host=a value=${at}`).join('\n'))
+test('the DOM stays small with thousands of measurements', withPage(async () => {
+  await server.query('CREATE DATABASE many')
+  await server.write('many', Array.from({ length: 5000 }, (_, at) => `kind_${at},host=a value=${at}`).join('\n'))
   const elements = () => page.evaluate(() => document.querySelectorAll('*').length)
-  await page.goto(data.url + 'ui/#explore?db=many')
-  await page.getByText('Type to find others').waitFor()
+  await page.goto(server.url + 'ui/#explore?db=many')
+  await page.getByText('Search to find others').waitFor()
   assert.ok((await elements()) < 3000)
-  await page.getByLabel('Find a field or tag').fill('D_432')
+  await page.getByLabel('Search fields and tags').fill('D_432')
   await page.locator('.tree summary', { hasText: 'kind_4321' }).waitFor()
-  await page.goto(data.url + 'ui/#schema?db=many')
+  await page.goto(server.url + 'ui/#schema?db=many')
   await page.getByText('5,000 series in 5,000 measurements').waitFor()
-  await page.getByText('The 100 with the most series').waitFor()
+  await page.getByText('100 measurements with the most series').waitFor()
   assert.ok((await elements()) < 3000)
 }))
 
-test('on a phone nothing scrolls sideways', on(async () => {
+test('Explore does not scroll horizontally on a phone', withPage(async () => {
   page = await openPage({ viewport: { width: 390, height: 844 }, deviceScaleFactor: 2, isMobile: true, hasTouch: true })
-  await page.goto(data.url + query(BY_REGION))
+  await page.goto(server.url + exploreUrl(BY_REGION))
   await page.locator('.u-over').waitFor()
   assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth))
-  await picture(page, 'phone')
+  await screenshot(page, 'phone')
 }))
 
-/** Each page, and what shows that it is there. */
+/** Each page, with a selector that appears once it has loaded. */
 const PAGES = [
   ['explore?db=telegraf', '.preview .card b'], ['explore?db=telegraf&q=' + encodeURIComponent(BY_REGION), '.u-over'],
   ['explore?db=telegraf&view=table&q=' + encodeURIComponent(BY_REGION), '.grid td'], ['schema?db=telegraf', '.two meter'],
   ['queries', 'td code'], ['health', '.card b'], ['write', 'textarea'], ['manage', 'td b'],
 ]
 
-test('no page is hard to use for anybody, in light and dark', on(async () => {
+test('all pages pass accessibility checks in both themes', withPage(async () => {
   const found = []
   for (const colorScheme of ['light', 'dark']) {
     page = await openPage({ colorScheme })
-    for (const [address, shown] of PAGES) {
-      await page.goto(`${data.url}ui/#${address}`)
-      await page.locator(shown).first().waitFor()
-      // Between the two nothing but the colours differs.
+    for (const [target, readySelector] of PAGES) {
+      await page.goto(`${server.url}ui/#${target}`)
+      await page.locator(readySelector).first().waitFor()
+      // The themes differ only in color, so check only contrast in the dark theme.
       const rules = colorScheme === 'dark' ? ['color-contrast'] : undefined
-      found.push(...(await accessibilityProblems(page, `${address}, ${colorScheme}`, rules)))
+      found.push(...(await accessibilityProblems(page, `${target}, ${colorScheme}`, rules)))
     }
   }
   assert.deepEqual(found, [])

@@ -1,5 +1,5 @@
-// Real servers on folders and ports of their own, and a browser. What a page must never do fails the run: errors, violations of the
-// content policy, addresses elsewhere.
+// Starts real servers, each with its own directory and port, and a browser. Uncaught errors, Content Security
+// Policy violations and requests to other hosts fail the run.
 import assert from 'node:assert/strict'
 import { spawn } from 'node:child_process'
 import { mkdirSync, mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
@@ -11,11 +11,11 @@ import { chromium } from 'playwright-core'
 
 const BINARY = process.env.TIDEMARK_BINARY ?? path.resolve('../../../../target/debug/tidemarkd')
 const CHROMIUM = process.env.CHROMIUM ?? '/usr/bin/chromium'
-const PICTURES = process.env.TIDEMARK_PICTURES
-/** Built files that stand in for the server's, for whoever works on them: no server to build after each change. */
+const SCREENSHOT_DIR = process.env.TIDEMARK_PICTURES
+/** A directory of built assets to serve instead of the embedded ones, which avoids rebuilding the server. */
 const DIST = process.env.TIDEMARK_CONSOLE_DIST
 const AXE = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8')
-const STARTS_WITHIN_MS = 60_000
+const STARTUP_TIMEOUT_MS = 60_000
 
 export const freePort = () =>
   new Promise(resolve => {
@@ -25,58 +25,60 @@ export const freePort = () =>
     })
   })
 
-/** Starts a server; `http` are further keys of `[http]`, then further sections. */
+/**
+ * Starts a server. `http` is appended to the `[http]` section of its configuration and may add more sections.
+ */
 export async function startServer(http = '', environment = {}, port) {
-  const folder = mkdtempSync(path.join(os.tmpdir(), 'tidemark-console-'))
+  const dir = mkdtempSync(path.join(os.tmpdir(), 'tidemark-console-'))
   port ??= await freePort()
-  const server = { port, folder, url: `http://127.0.0.1:${port}/`, process: null }
-  writeFileSync(path.join(folder, 'config'), `[http]\nlog-enabled = false\n${http}\n`)
-  const log = openSync(path.join(folder, 'log'), 'a')
-  const inFolder = name => path.join(folder, name)
+  const server = { port, dir, url: `http://127.0.0.1:${port}/`, process: null }
+  writeFileSync(path.join(dir, 'config'), `[http]\nlog-enabled = false\n${http}\n`)
+  const log = openSync(path.join(dir, 'log'), 'a')
+  const inDir = name => path.join(dir, name)
   server.start = async () => {
-    server.process = spawn(BINARY, ['run', '-config', inFolder('config')], {
+    server.process = spawn(BINARY, ['run', '-config', inDir('config')], {
       stdio: ['ignore', log, log],
       env: {
-        ...process.env, TIDEMARK_META_DIR: inFolder('meta'), TIDEMARK_DATA_DIR: inFolder('data'), TIDEMARK_DATA_WAL_DIR: inFolder('wal'),
+        ...process.env, TIDEMARK_META_DIR: inDir('meta'), TIDEMARK_DATA_DIR: inDir('data'), TIDEMARK_DATA_WAL_DIR: inDir('wal'),
         TIDEMARK_BIND_ADDRESS: '127.0.0.1:0', TIDEMARK_HTTP_BIND_ADDRESS: `127.0.0.1:${port}`, TIDEMARK_ENGINE_MEMORY: '512m', ...environment,
       },
     })
-    const until = Date.now() + STARTS_WITHIN_MS
-    while (!(await fetch(server.url + 'ready').then(reply => reply.ok, () => false))) {
-      const ended = server.process.exitCode !== null || Date.now() > until
-      if (ended) throw new Error('the server does not start:\n' + readFileSync(inFolder('log'), 'utf8'))
+    const deadline = Date.now() + STARTUP_TIMEOUT_MS
+    while (!(await fetch(server.url + 'ready').then(response => response.ok, () => false))) {
+      const exited = server.process.exitCode !== null || Date.now() > deadline
+      if (exited) throw new Error('the server failed to start:\n' + readFileSync(inDir('log'), 'utf8'))
       await new Promise(resolve => setTimeout(resolve, 50))
     }
   }
   server.stop = async () => {
-    const ended = new Promise(resolve => server.process.once('exit', resolve))
+    const exited = new Promise(resolve => server.process.once('exit', resolve))
     server.process.kill('SIGKILL')
-    await ended
+    await exited
   }
   server.remove = async () => {
     if (server.process.exitCode === null && server.process.signalCode === null) await server.stop()
-    rmSync(folder, { recursive: true, force: true })
+    rmSync(dir, { recursive: true, force: true })
   }
   server.query = async (q, parameters = {}, headers = {}) => {
-    const reply = await fetch(server.url + 'query', { method: 'POST', headers, body: new URLSearchParams({ q, ...parameters }) })
-    const answer = await reply.json()
-    const error = answer.error ?? answer.results?.find(result => result.error)?.error
+    const response = await fetch(server.url + 'query', { method: 'POST', headers, body: new URLSearchParams({ q, ...parameters }) })
+    const body = await response.json()
+    const error = body.error ?? body.results?.find(result => result.error)?.error
     if (error) throw new Error(`${q}: ${error}`)
-    return answer.results
+    return body.results
   }
   server.write = async (db, lines, parameters = '') => {
-    const reply = await fetch(`${server.url}write?db=${db}${parameters}`, { method: 'POST', body: lines })
-    return { status: reply.status, text: await reply.text() }
+    const response = await fetch(`${server.url}write?db=${db}${parameters}`, { method: 'POST', body: lines })
+    return { status: response.status, text: await response.text() }
   }
   await server.start()
   return server
 }
 
 let browser
-/** What pages did that they must not. */
+/** Errors and policy violations collected from all pages. */
 const problems = []
 
-/** A new browser context with one page; `options` are Playwright's. */
+/** Opens a page in a new browser context. `options` are passed to Playwright. */
 export async function openPage(options = {}) {
   browser ??= await chromium.launch({
     executablePath: CHROMIUM,
@@ -95,42 +97,42 @@ export async function openPage(options = {}) {
   page.on('console', message => /Content Security Policy/i.test(message.text()) && problems.push(message.text()))
   page.on('request', request => {
     const { protocol, hostname } = new URL(request.url())
-    if (protocol.startsWith('http') && hostname !== '127.0.0.1') problems.push(`asked ${request.url()}`)
+    if (protocol.startsWith('http') && hostname !== '127.0.0.1') problems.push(`unexpected request to ${request.url()}`)
   })
   return page
 }
 
-/** Closes the browser; fails if a page did what it must not. */
+/** Closes the browser, and fails if any page had an error or a policy violation. */
 export async function closeBrowser() {
   await browser?.close()
   assert.deepEqual(problems, [])
 }
 
-/** Keeps a picture, if a folder for them is named. */
-export async function picture(page, name) {
-  if (!PICTURES) return
-  mkdirSync(PICTURES, { recursive: true })
-  await page.screenshot({ path: path.join(PICTURES, name + '.png') })
+/** Saves a screenshot if `TIDEMARK_PICTURES` names a directory. */
+export async function screenshot(page, name) {
+  if (!SCREENSHOT_DIR) return
+  mkdirSync(SCREENSHOT_DIR, { recursive: true })
+  await page.screenshot({ path: path.join(SCREENSHOT_DIR, name + '.png') })
 }
 
 const WCAG = ['wcag2a', 'wcag2aa', 'wcag21aa', 'wcag22aa']
 
-/** What the rules of WCAG 2 AA find on a page, or some of them. */
+/** Returns a page's violations of WCAG 2 AA, or of the given rules. */
 export async function accessibilityProblems(page, name, rules = WCAG) {
-  // Through the debugger: the policy lets no script in.
+  // Inject axe through the debugger, because the Content Security Policy blocks script tags.
   await page.evaluate(AXE)
   const found = await page.evaluate(runOnly => axe.run({ runOnly }), rules)
   return found.violations.map(rule => `${name}: ${rule.id} ×${rule.nodes.length}: ${rule.nodes[0].html.slice(0, 160)}`)
 }
 
-/** Runs a test on a page; if it fails, a picture is left. */
-export const onPage = (page, test) => async () => {
+/** Wraps a test so that it saves a screenshot when it fails. */
+export const screenshotOnFailure = (page, test) => async () => {
   try {
     await test()
   } catch (error) {
     const file = path.join(os.tmpdir(), `tidemark-console-failed-${Date.now()}.png`)
     await page().screenshot({ path: file }).catch(() => {})
-    error.message += `\npicture: ${file}`
+    error.message += `\nscreenshot: ${file}`
     throw error
   }
 }

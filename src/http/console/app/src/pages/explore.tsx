@@ -1,248 +1,252 @@
-// A query and its answer, as chart or table. The address holds both the query and the time: what is new goes there first.
+// The Explore page: a query editor and its result. The URL is the source of truth for the query and time
+// range.
 import { useEffect, useRef, useState } from 'preact/hooks'
-import { go, link, route } from '../address'
-import { type Answer, type Parsed, ident, parametersOf, parseQuery, query, refusal, send } from '../api'
-import { DatabaseChoice, RangeChoice, chosenDatabase, refreshMs } from '../controls'
-import { confirmed } from '../dialog'
+import { navigate, link, route } from '../address'
+import { type QueryResult, type Parsed, quoteIdent, queryBody, parseQuery, query, responseError, send } from '../api'
+import { DatabasePicker, TimeRangePicker, selectedDatabase, refreshMs } from '../controls'
+import { askConfirmation } from '../dialog'
 import { Editor } from '../editor'
-import { queryHistory, remember } from '../history'
+import { queryHistory, addToHistory } from '../history'
 import { Menu } from '../menu'
 import { OtherPolicies } from '../policy-choice'
 import { Preview } from '../preview'
-import { type Schema, chartOf, forgetSchema, schema } from '../schema'
-import { copy, loadDatabases, say } from '../session'
-import { instant, stepFor } from '../time-range'
+import { type Schema, chartQuery, clearSchemaCache, schema } from '../schema'
+import { copyToClipboard, loadDatabases, showToast } from '../session'
+import { resolveTime, stepFor } from '../time-range'
 import { Tree } from '../tree'
 import { type Expanded, expand, hasSecretInComment, parametersFor } from '../variables'
 import { Results } from './results'
 
 const PREVIEWS_MAX = 6
-const FIND_AFTER_MS = 250
-/** Points a chart gets at most, and the width each wants. */
+const SEARCH_DEBOUNCE_MS = 250
+/** The most points per line, and the width in pixels that each point needs. */
 const POINTS_MAX = 400
 const POINT_PX = 3
-/** Statements that ignore the retention policy selector. This only chooses the words of the confirmation. */
+/** Statements that ignore the retention policy selector. Used only to word the confirmation. */
 const DELETES_POINTS = /\b(?:delete|drop\s+(?:series|measurement))\b/i
 
-/** Where and how an answer was asked for. */
-export type Shown = {
-  answer: Answer; q: string; expanded: Expanded; parsed: Parsed; db: string; rp: string; params: object
+/** A query result and the parameters that produced it. */
+export type QueryRun = {
+  result: QueryResult; q: string; expanded: Expanded; parsed: Parsed; db: string; rp: string; params: object
   from: number; to: number; step: number; at: number
 }
 
-/** Why a query is sent. Only the Run button may change anything. */
-type Trigger = 'run' | 'address' | 'refresh'
+/**
+ * The reason a query is sent. Only `run`, an explicit user action, may execute statements that modify data.
+ */
+type Trigger = 'run' | 'url' | 'refresh'
 
 const NO_SCHEMA: Schema = { measurements: {}, hasMore: false }
 
 export function Explore() {
   const { q, rp, from, to } = route.value
-  const db = chosenDatabase()
-  const [known, setKnown] = useState(NO_SCHEMA)
-  const [find, setFind] = useState('')
+  const db = selectedDatabase()
+  const [loadedSchema, setLoadedSchema] = useState(NO_SCHEMA)
+  const [search, setSearch] = useState('')
   const [text, setText] = useState(q)
-  const [given, setGiven] = useState({ text: q })
-  const [shown, setShown] = useState<Shown | null>(null)
+  const [editorContent, setEditorContent] = useState({ text: q })
+  const [lastRun, setLastRun] = useState<QueryRun | null>(null)
   const [failure, setFailure] = useState<{ q: string; message: string } | null>(null)
-  /** A change that came with the address and waits for Run. */
-  const [held, setHeld] = useState('')
+  /** A modifying statement that came from the URL and waits for the user to click Run. */
+  const [blockedQuery, setBlockedQuery] = useState('')
   const [rows, setRows] = useState<number | null>(null)
   const [plan, setPlan] = useState('')
   const [isTreeOpen, setTreeOpen] = useState(false)
-  const box = useRef<HTMLDivElement>(null)
+  const container = useRef<HTMLDivElement>(null)
   /** Cancels the request in flight, if there is one. */
-  const stop = useRef<AbortController | undefined>(undefined)
-  /** What the user wants run, until it is: a link alone changes nothing. */
-  const wanted = useRef<string | null>(null)
-  /** The query of the address when it last changed. */
-  const loaded = useRef(q)
-  const older = useRef(-1)
-  /** The database and retention policy whose schema is loaded whole. */
-  const wholeOf = useRef('')
+  const inFlight = useRef<AbortController | undefined>(undefined)
+  /** The query that the user submitted and that has not run yet. It distinguishes Run from opening a link. */
+  const submittedQuery = useRef<string | null>(null)
+  /** The last query seen in the URL. */
+  const lastUrlQuery = useRef(q)
+  const historyIndex = useRef(-1)
+  /** The database and retention policy whose schema is fully loaded. */
+  const fullyLoadedScope = useRef('')
   const scope = JSON.stringify([db, rp])
   const error = failure?.message ?? ''
 
-  const put = (q: string) => {
+  const setEditorText = (q: string) => {
     setText(q)
-    setGiven({ text: q })
+    setEditorContent({ text: q })
   }
 
   const range = () => {
     const now = Date.now()
-    const [start, end] = [instant(from, now), instant(to, now)]
-    const step = stepFor(end - start, Math.min(POINTS_MAX, (box.current?.clientWidth ?? 900) / POINT_PX))
+    const [start, end] = [resolveTime(from, now), resolveTime(to, now)]
+    const step = stepFor(end - start, Math.min(POINTS_MAX, (container.current?.clientWidth ?? 900) / POINT_PX))
     return { start, end, step, now, params: parametersFor(start, end, step) }
   }
 
   const fail = (q: string, error: unknown) => setFailure({ q, message: expand(q).relocate((error as Error).message) })
 
-  /** Runs `work` in place of the request in flight, and shows its error. A refresh shows no progress. */
+  /** Cancels the request in flight, runs `work`, and shows any error. A refresh shows no progress. */
   async function request<T>(q: string, trigger: Trigger, work: (signal: AbortSignal) => Promise<T>): Promise<T | undefined> {
-    stop.current?.abort()
-    const controller = (stop.current = new AbortController())
+    inFlight.current?.abort()
+    const controller = (inFlight.current = new AbortController())
     if (trigger !== 'refresh') setRows(0)
     try {
       return await work(controller.signal)
     } catch (error) {
       if (!controller.signal.aborted) fail(q, error)
     } finally {
-      if (stop.current === controller) {
-        stop.current = undefined
+      if (inFlight.current === controller) {
+        inFlight.current = undefined
         setRows(null)
       }
     }
   }
 
-  const ask = (q: string, trigger: Trigger) => request(q, trigger, async signal => {
+  const execute = (q: string, trigger: Trigger) => request(q, trigger, async signal => {
     if (trigger !== 'refresh') setPlan('')
     const { start, end, step, now, params } = range()
     const expanded = expand(q)
     const parsed = q.trim() ? await parseQuery(expanded.text, params, signal) : null
-    const isHeld = parsed?.effect !== 'read' && trigger !== 'run'
-    // A change that failed leaves the previous result on the page, whose refresh must not clear the error.
-    if (isHeld && trigger === 'refresh') return
-    setHeld(isHeld ? q : '')
-    if (!parsed || isHeld) {
-      setShown(null)
+    const isBlocked = parsed?.effect !== 'read' && trigger !== 'run'
+    // A failed statement leaves the previous result on the page. Refreshing that result must not clear the
+    // error.
+    if (isBlocked && trigger === 'refresh') return
+    setBlockedQuery(isBlocked ? q : '')
+    if (!parsed || isBlocked) {
+      setLastRun(null)
       return setFailure(null)
     }
-    const answer = await query(expanded.text, {
+    const result = await query(expanded.text, {
       db, rp, params, signal, isReadOnly: parsed.effect === 'read', hasExactTimes: !/\btime\s*\(/i.test(q),
       onRows: trigger === 'refresh' ? undefined : setRows,
     })
-    setShown({ answer, q, expanded, parsed, db, rp, params, from: start, to: end, step, at: now })
-    // A refresh leaves the error of a query that is still being edited.
+    setLastRun({ result, q, expanded, parsed, db, rp, params, from: start, to: end, step, at: now })
+    // A refresh keeps the error of a query that is still being edited.
     setFailure(old => (trigger === 'refresh' && old?.q !== q ? old : null))
     if (parsed.effect !== 'read') {
-      forgetSchema()
+      clearSchemaCache()
       await loadDatabases()
     }
   })
 
   async function run(q = text) {
-    // A text that does not parse stays out of the address and the history, because it may hold a password.
+    // Keep a query that does not parse out of the URL and the history, because it may contain a password.
     const parsed = await request(q, 'run', signal => parseQuery(expand(q).text, range().params, signal))
     if (!parsed) return
-    const title = 'This changes or removes something' + (DELETES_POINTS.test(q) ? `. Points are deleted from every retention policy of ${db}` : '')
-    if (parsed.effect === 'destructive' && !(await confirmed(title, q))) return
+    const title = 'Run destructive statement?' + (DELETES_POINTS.test(q) ? ` It deletes points from every retention policy of ${db}.` : '')
+    if (parsed.effect === 'destructive' && !(await askConfirmation(title, q))) return
     const hasSecret = parsed.hasSecret || hasSecretInComment(q)
-    if (q.trim() && !hasSecret) remember({ q, db, rp })
-    older.current = -1
-    if (q === route.value.q || hasSecret) return ask(q, 'run')
-    wanted.current = q
-    go({ q, db, rp })
+    if (q.trim() && !hasSecret) addToHistory({ q, db, rp })
+    historyIndex.current = -1
+    if (q === route.value.q || hasSecret) return execute(q, 'run')
+    submittedQuery.current = q
+    navigate({ q, db, rp })
   }
 
   useEffect(() => {
-    // What is here whole is searched by the tree itself.
-    if (!db || (find && wholeOf.current === scope)) return
-    let isWanted = true
+    // The tree filters a fully loaded schema locally.
+    if (!db || (search && fullyLoadedScope.current === scope)) return
+    let isCurrent = true
     const show = (found: Schema) => {
-      if (!isWanted) return
-      if (!find) wholeOf.current = found.hasMore ? '' : scope
-      setKnown(found)
+      if (!isCurrent) return
+      if (!search) fullyLoadedScope.current = found.hasMore ? '' : scope
+      setLoadedSchema(found)
     }
-    const later = setTimeout(() => schema(db, rp, find).then(show, () => show(NO_SCHEMA)), find ? FIND_AFTER_MS : 0)
+    const timer = setTimeout(() => schema(db, rp, search).then(show, () => show(NO_SCHEMA)), search ? SEARCH_DEBOUNCE_MS : 0)
     return () => {
-      isWanted = false
-      clearTimeout(later)
+      isCurrent = false
+      clearTimeout(timer)
     }
-  }, [scope, find])
+  }, [scope, search])
 
   useEffect(() => {
-    const isWanted = wanted.current === q
-    wanted.current = null
-    // The editor keeps its draft if only the range or the policy changed, and what was typed after Run.
-    if (!isWanted && q !== loaded.current) put(q)
-    loaded.current = q
-    ask(q, isWanted ? 'run' : 'address')
+    const isSubmitted = submittedQuery.current === q
+    submittedQuery.current = null
+    // Keep the editor's draft if only the range or policy changed, or if the user typed after clicking Run.
+    if (!isSubmitted && q !== lastUrlQuery.current) setEditorText(q)
+    lastUrlQuery.current = q
+    execute(q, isSubmitted ? 'run' : 'url')
   }, [q, from, to, db, rp])
-  useEffect(() => () => stop.current?.abort(), [])
+  useEffect(() => () => inFlight.current?.abort(), [])
 
-  const interval = shown?.parsed.effect === 'read' ? refreshMs() : undefined
-  // A query with a password in a comment is shown without being in the address.
-  const refreshed = shown && hasSecretInComment(shown.q) ? shown.q : q
+  const interval = lastRun?.parsed.effect === 'read' ? refreshMs() : undefined
+  // A query with a password in a comment is not in the URL, so refresh it from the last run.
+  const refreshed = lastRun && hasSecretInComment(lastRun.q) ? lastRun.q : q
   useEffect(() => {
     if (!interval) return
     // A tick is skipped while a request is in flight, so slow queries do not pile up.
-    const timer = setInterval(() => document.hidden || stop.current || wanted.current !== null || ask(refreshed, 'refresh'), interval)
+    const timer = setInterval(() => document.hidden || inFlight.current || submittedQuery.current !== null || execute(refreshed, 'refresh'), interval)
     return () => clearInterval(timer)
   }, [interval, refreshed, from, to, db, rp])
 
-  const draw = (q: string) => {
-    put(q)
+  const loadAndRun = (q: string) => {
+    setEditorText(q)
     setTreeOpen(false)
     run(q)
   }
-  const drawField = (measurement: string, field: string) => draw(chartOf(measurement, field, known.measurements[measurement]?.fields[field]))
-  const splitBy = (measurement: string, tag: string) => {
-    const by = ', ' + ident(tag)
-    if (!text.includes('time($step)') || !text.includes(ident(measurement))) {
-      const [field, type] = Object.entries(known.measurements[measurement].fields)[0]
-      return draw(chartOf(measurement, field, type, [tag]))
+  const plotField = (measurement: string, field: string) => loadAndRun(chartQuery(measurement, field, loadedSchema.measurements[measurement]?.fields[field]))
+  const toggleGroupBy = (measurement: string, tag: string) => {
+    const by = ', ' + quoteIdent(tag)
+    if (!text.includes('time($step)') || !text.includes(quoteIdent(measurement))) {
+      const [field, type] = Object.entries(loadedSchema.measurements[measurement].fields)[0]
+      return loadAndRun(chartQuery(measurement, field, type, [tag]))
     }
-    draw(text.includes(by) ? text.replace(by, '') : text.replace('time($step)', 'time($step)' + by))
+    loadAndRun(text.includes(by) ? text.replace(by, '') : text.replace('time($step)', 'time($step)' + by))
   }
-  const stepBack = (by: 1 | -1) => {
-    older.current = Math.max(-1, Math.min(queryHistory.value.length - 1, older.current + by))
-    put(older.current < 0 ? q : queryHistory.value[older.current].q)
+  const stepHistory = (by: 1 | -1) => {
+    historyIndex.current = Math.max(-1, Math.min(queryHistory.value.length - 1, historyIndex.current + by))
+    setEditorText(historyIndex.current < 0 ? q : queryHistory.value[historyIndex.current].q)
   }
 
   async function explain() {
     try {
-      const answer = await query('EXPLAIN ANALYZE ' + expand(text).text, { db, rp, params: range().params, isReadOnly: true })
-      setPlan(answer.series.flatMap(series => series.values.map(row => row[0])).join('\n'))
+      const result = await query('EXPLAIN ANALYZE ' + expand(text).text, { db, rp, params: range().params, isReadOnly: true })
+      setPlan(result.series.flatMap(series => series.values.map(row => row[0])).join('\n'))
     } catch (error) {
       setFailure({ q: text, message: (error as Error).message })
     }
   }
 
-  async function save() {
-    const { expanded, db, rp, params } = shown!
-    const body = parametersOf(expanded.text, { db, rp, params, isReadOnly: true })
+  async function downloadCsv() {
+    const { expanded, db, rp, params } = lastRun!
+    const body = queryBody(expanded.text, { db, rp, params, isReadOnly: true })
     body.set('spreadsheet', 'true')
-    const reply = await send('query', { method: 'POST', body, headers: { Accept: 'application/csv' } })
-    if (!reply.ok) return say((await refusal(reply)).message)
-    const address = URL.createObjectURL(await reply.blob())
-    Object.assign(document.createElement('a'), { href: address, download: `${db}.csv` }).click()
-    setTimeout(() => URL.revokeObjectURL(address), 1000)
+    const response = await send('query', { method: 'POST', body, headers: { Accept: 'application/csv' } })
+    if (!response.ok) return showToast((await responseError(response)).message)
+    const url = URL.createObjectURL(await response.blob())
+    Object.assign(document.createElement('a'), { href: url, download: `${db}.csv` }).click()
+    setTimeout(() => URL.revokeObjectURL(url), 1000)
   }
 
-  const exactLink = () => {
+  const absoluteLink = () => {
     const { start, end } = range()
     return location.href.split('#')[0] + link({ from: String(Math.round(start)), to: String(Math.round(end)) })
   }
 
-  const isWaiting = Boolean(q) && text === q && held === q && rows === null && !error
-  const isBlank = !shown && !error && !q && rows === null
-  const names = Object.keys(known.measurements)
+  const awaitsRun = Boolean(q) && text === q && blockedQuery === q && rows === null && !error
+  const isBlank = !lastRun && !error && !q && rows === null
+  const names = Object.keys(loadedSchema.measurements)
   return <div class="explore">
-    <Tree schema={known} find={find} q={text} isOpen={isTreeOpen} onFind={setFind} onField={drawField} onTag={splitBy} />
-    <div class="work" ref={box}>
+    <Tree schema={loadedSchema} search={search} q={text} isOpen={isTreeOpen} onSearch={setSearch} onField={plotField} onTag={toggleGroupBy} />
+    <div class="work" ref={container}>
       <h1 class="hidden-text">Explore</h1>
       <div class="bar">
         <button class="ghost small-only" onClick={() => setTreeOpen(!isTreeOpen)} aria-expanded={isTreeOpen}>Fields</button>
-        <DatabaseChoice />
-        <RangeChoice />
+        <DatabasePicker />
+        <TimeRangePicker />
         <span class="space" />
-        <Menu label="Link" class="wide-only">{close => <>
-          <button class="pick" onClick={() => { copy(location.href, 'Link'); close() }}>Copy link <small>its time moves on</small></button>
-          <button class="pick" onClick={() => { copy(exactLink(), 'Link'); close() }}>Copy link to exactly this time</button>
+        <Menu label="Share" class="wide-only">{close => <>
+          <button class="pick" onClick={() => { copyToClipboard(location.href, 'Link'); close() }}>Copy link</button>
+          <button class="pick" onClick={() => { copyToClipboard(absoluteLink(), 'Link'); close() }}>Copy link with absolute time range</button>
         </>}</Menu>
         <button class="ghost wide-only" onClick={explain} disabled={!text.trim()}>Explain</button>
         {rows === null
           ? <button class="main" onClick={() => run()}>Run <kbd>Ctrl ↵</kbd></button>
-          : <button class="main stop" onClick={() => { stop.current?.abort(); setRows(null) }}>Stop</button>}
+          : <button class="main stop" onClick={() => { inFlight.current?.abort(); setRows(null) }}>Stop</button>}
       </div>
-      <Editor given={given} schema={known} db={db} error={error} onChange={setText} onRun={run} onStep={stepBack} />
-      {isWaiting && <p class="notice">This came with a link and changes something. It runs when you press Run.</p>}
+      <Editor content={editorContent} schema={loadedSchema} db={db} error={error} onChange={setText} onRun={run} onHistoryStep={stepHistory} />
+      {awaitsRun && <p class="notice">This statement came from a link and makes changes. Review it, then click Run.</p>}
       {error && <p class="error" role="alert">{error}</p>}
       {plan && <pre class="plan" tabIndex={0}>{plan}</pre>}
-      {rows !== null && rows > 0 && <p class="dim" role="status">{rows.toLocaleString('en')} rows so far</p>}
-      {shown && <Results key={JSON.stringify([shown.q, shown.db, shown.rp])} shown={shown} isOld={Boolean(error)} onSave={save} />}
-      {isBlank && !find && !names.length && <OtherPolicies db={db} rp={rp} />}
+      {rows !== null && rows > 0 && <p class="dim" role="status">{rows.toLocaleString('en')} rows loaded</p>}
+      {lastRun && <Results key={JSON.stringify([lastRun.q, lastRun.db, lastRun.rp])} run={lastRun} isStale={Boolean(error)} onDownload={downloadCsv} />}
+      {isBlank && !search && !names.length && <OtherPolicies db={db} rp={rp} />}
       {isBlank && names.slice(0, PREVIEWS_MAX).map(name =>
-        <Preview key={[scope, name, from, to].join()} db={db} rp={rp} measurement={name} params={() => range().params} onPick={field => drawField(name, field)} />)}
+        <Preview key={[scope, name, from, to].join()} db={db} rp={rp} measurement={name} params={() => range().params} onSelect={field => plotField(name, field)} />)}
     </div>
   </div>
 }

@@ -1,47 +1,49 @@
-// Lines that the server refused in the last day, by reason. One click puts them where they can be mended.
+// Lists the lines that the server rejected in the last 24 hours, grouped by reason, for editing and retrying.
 import { useState } from 'preact/hooks'
-import { ident, query, records } from '../api'
-import { count, stamp } from '../format'
-import { withTime } from '../line-protocol'
-import { useEvery } from '../repeat'
-import { databases, may } from '../session'
+import { quoteIdent, query, records } from '../api'
+import { formatCount, formatTimestamp } from '../format'
+import { withTimestamp } from '../line-protocol'
+import { usePolling } from '../repeat'
+import { databases, hasPrivilege } from '../session'
 
 export type Draft = { db: string; policy: string; precision: string; text: string }
 type Reject = { time: string; reason: string; line: string; database: string; retention_policy: string; precision: string; sender: string }
 
-const EVERY_MS = 5000
+const POLL_INTERVAL_MS = 5000
 const LINES_SHOWN = 20
-/** Lines put into the field at once. */
-const LINES_MENDED = 1000
+/** The most lines loaded into the text area at once. */
+const RETRY_LINES_MAX = 1000
 
-/** Lines that can be written together: of one reason, to one place, with times of one unit. */
-function grouped(all: Reject[]): Reject[][] {
+/**
+ * Groups lines by reason, retention policy and precision, so that each group can be retried in one request.
+ */
+function groupRejects(all: Reject[]): Reject[][] {
   const groups = new Map<string, Reject[]>()
-  for (const one of all) {
-    const key = JSON.stringify([one.reason, one.retention_policy, one.precision])
-    groups.set(key, [...(groups.get(key) ?? []), one])
+  for (const reject of all) {
+    const key = JSON.stringify([reject.reason, reject.retention_policy, reject.precision])
+    groups.set(key, [...(groups.get(key) ?? []), reject])
   }
   return [...groups.values()].sort((a, b) => b.length - a.length)
 }
 
-export function Rejects({ db, onMend }: { db: string; onMend(draft: Draft): void }) {
+export function Rejects({ db, onEdit }: { db: string; onEdit(draft: Draft): void }) {
   const [all, setAll] = useState<Reject[]>([])
-  useEvery(EVERY_MS, () => {
-    if (!databases.value?.includes(db) || !may('WRITE', db)) return setAll([])
-    query('SHOW REJECTS ON ' + ident(db), { hasExactTimes: true, isReadOnly: true }).then(answer => setAll(records(answer) as Reject[]), () => setAll([]))
+  usePolling(POLL_INTERVAL_MS, () => {
+    if (!databases.value?.includes(db) || !hasPrivilege('WRITE', db)) return setAll([])
+    query('SHOW REJECTS ON ' + quoteIdent(db), { hasExactTimes: true, isReadOnly: true }).then(result => setAll(records(result) as Reject[]), () => setAll([]))
   }, [db])
   if (!all.length) return null
-  const mend = (lines: Reject[]) => {
+  const edit = (lines: Reject[]) => {
     const [{ database, retention_policy: policy, precision }] = lines
-    const text = lines.slice(0, LINES_MENDED).map(({ line, time }) => withTime(line, Date.parse(time), precision)).join('\n')
-    onMend({ db: database, policy, precision, text })
+    const text = lines.slice(0, RETRY_LINES_MAX).map(({ line, time }) => withTimestamp(line, Date.parse(time), precision)).join('\n')
+    onEdit({ db: database, policy, precision, text })
   }
-  return <section aria-labelledby="refused">
-    <h2 id="refused">Refused <small>in the last day, by reason; mend lines and write them again</small></h2>
-    {grouped(all).map(lines => <details class="reason" key={lines[0].reason + lines[0].precision}>
-      <summary>{count(lines.length)} × {lines[0].reason} <small>last {stamp(lines[0].time).slice(0, 19)} from {[...new Set(lines.map(({ sender }) => sender))].slice(0, 3).join(', ')}</small></summary>
-      <ul>{lines.slice(0, LINES_SHOWN).map(one => <li><code>{one.line}</code> <button class="link" onClick={() => mend([one])}>Mend</button></li>)}</ul>
-      {lines.length > 1 && <button class="ghost" onClick={() => mend(lines)}>Mend all {count(Math.min(lines.length, LINES_MENDED))}</button>}
+  return <section aria-labelledby="rejected">
+    <h2 id="rejected">Rejected writes <small>Last 24 hours, grouped by reason</small></h2>
+    {groupRejects(all).map(lines => <details class="reason" key={lines[0].reason + lines[0].precision}>
+      <summary>{formatCount(lines.length)} × {lines[0].reason} <small>last seen {formatTimestamp(lines[0].time).slice(0, 19)} from {[...new Set(lines.map(({ sender }) => sender))].slice(0, 3).join(', ')}</small></summary>
+      <ul>{lines.slice(0, LINES_SHOWN).map(reject => <li><code>{reject.line}</code> <button class="link" onClick={() => edit([reject])}>Edit and retry</button></li>)}</ul>
+      {lines.length > 1 && <button class="ghost" onClick={() => edit(lines)}>Edit and retry all {formatCount(Math.min(lines.length, RETRY_LINES_MAX))}</button>}
     </details>)}
   </section>
 }

@@ -1,84 +1,84 @@
-// Points by hand, and files of them. On an empty server this is the first page.
+// The Write page: enter line protocol or import a file. It is also the onboarding page of an empty server.
 import { signal } from '@preact/signals'
 import { useState } from 'preact/hooks'
-import { go, route } from '../address'
-import { type Refused, ident, query, refusal, send } from '../api'
-import { chosenDatabase } from '../controls'
-import { confirmed } from '../dialog'
-import { bytes, count } from '../format'
-import { Headings, type Target, pieces } from '../import'
-import { badLines } from '../line-protocol'
-import { PolicyChoice } from '../policy-choice'
-import { chartOf, describe, forgetSchema } from '../schema'
-import { databases, loadDatabases, may, me, say } from '../session'
+import { navigate, route } from '../address'
+import { type ApiError, quoteIdent, query, responseError, send } from '../api'
+import { selectedDatabase } from '../controls'
+import { askConfirmation } from '../dialog'
+import { formatBytes, formatCount } from '../format'
+import { ExportParser, type Target, readChunks } from '../import'
+import { invalidLines } from '../line-protocol'
+import { PolicyPicker } from '../policy-choice'
+import { chartQuery, describe, clearSchemaCache } from '../schema'
+import { databases, loadDatabases, hasPrivilege, session, showToast } from '../session'
 import { type Draft, Rejects } from './rejects'
 
 const PRECISIONS: [string, string][] = [['ns', 'nanoseconds'], ['u', 'microseconds'], ['ms', 'milliseconds'], ['s', 'seconds'], ['m', 'minutes'], ['h', 'hours']]
-const BAD_LINES_SHOWN = 20
+const INVALID_LINES_SHOWN = 20
 
-/** An hour of temperatures of three cities. */
-function sample(): string {
+/** Generates one hour of temperatures for three cities. */
+function sampleData(): string {
   const cities: [string, number][] = [['Oslo', 4], ['Lisbon', 17], ['Nairobi', 24]]
   const now = Date.now()
-  return Array.from({ length: 61 }, (_, at) => 60 - at).flatMap(minute => cities.map(([city, usual]) =>
-    `weather,city=${city} temperature=${(usual + 3 * Math.sin(minute / 9 + usual) + Math.random()).toFixed(1)} ${now - minute * 60_000}`)).join('\n')
+  return Array.from({ length: 61 }, (_, at) => 60 - at).flatMap(minute => cities.map(([city, baseline]) =>
+    `weather,city=${city} temperature=${(baseline + 3 * Math.sin(minute / 9 + baseline) + Math.random()).toFixed(1)} ${now - minute * 60_000}`)).join('\n')
 }
 
-async function put(lines: string, { db, policy }: Target, precision: string) {
+async function writeLines(lines: string, { db, policy }: Target, precision: string) {
   const target = new URLSearchParams({ db, rp: policy, precision })
-  const reply = await send('write?' + target, { method: 'POST', body: lines })
-  if (!reply.ok) throw await refusal(reply)
+  const response = await send('write?' + target, { method: 'POST', body: lines })
+  if (!response.ok) throw await responseError(response)
 }
 
-const createDatabase = (db: string) => query('CREATE DATABASE ' + ident(db), { isUrgent: true })
+const createDatabase = (db: string) => query('CREATE DATABASE ' + quoteIdent(db), { skipsQueue: true })
 
 /** Offers to create a missing database, whose name may be a typo. Returns false if the user declines. */
-async function ensure(db: string): Promise<boolean> {
+async function ensureDatabase(db: string): Promise<boolean> {
   if (!databases.value?.includes(db)) await loadDatabases()
-  // Only administrators create databases. For other users, the write itself reports what is wrong.
-  if (databases.value?.includes(db) || !me.value?.admin) return true
-  if (!(await confirmed(`Database ${db} does not exist. Create it?`, 'CREATE DATABASE ' + ident(db)))) return false
+  // Only admins can create databases. For other users, the write itself returns the error.
+  if (databases.value?.includes(db) || !session.value?.admin) return true
+  if (!(await askConfirmation(`Database ${db} does not exist. Create it?`, 'CREATE DATABASE ' + quoteIdent(db)))) return false
   await createDatabase(db)
   return true
 }
 
-export function Write({ isFirst }: { isFirst?: boolean }) {
-  const [db, setDb] = useState(isFirst ? route.value.db || 'demo' : chosenDatabase('WRITE'))
+export function Write({ isOnboarding }: { isOnboarding?: boolean }) {
+  const [db, setDb] = useState(isOnboarding ? route.value.db || 'demo' : selectedDatabase('WRITE'))
   const [policy, setPolicy] = useState(route.value.rp)
-  const [text, setText] = useState(isFirst ? sample() : '')
-  const [precision, setPrecision] = useState(isFirst ? 'ms' : 'ns')
+  const [text, setText] = useState(isOnboarding ? sampleData() : '')
+  const [precision, setPrecision] = useState(isOnboarding ? 'ms' : 'ns')
   const [error, setError] = useState('')
   const [isBusy, setBusy] = useState(false)
-  const bad = text.length < 1e6 ? badLines(text) : []
+  const invalid = text.length < 1e6 ? invalidLines(text) : []
 
   async function write() {
     setError('')
     setBusy(true)
     try {
-      // The first page exists to create a database, and there is no other name that a typo could have missed.
-      if (isFirst && !databases.value?.includes(db)) await createDatabase(db)
-      else if (!(await ensure(db))) return
-      await put(text, { db, policy }, precision)
-      say(`Written to ${db}`)
-      forgetSchema()
+      // During onboarding no database exists yet, so the name cannot be a typo and needs no confirmation.
+      if (isOnboarding && !databases.value?.includes(db)) await createDatabase(db)
+      else if (!(await ensureDatabase(db))) return
+      await writeLines(text, { db, policy }, precision)
+      showToast(`Written to ${db}`)
+      clearSchemaCache()
       await loadDatabases()
       // The write has succeeded, so a chart that cannot be shown is not an error.
-      if (may('READ', db)) await show().catch(() => {})
+      if (hasPrivilege('READ', db)) await plotFirstField().catch(() => {})
     } catch (error) {
       setError((error as Error).message)
     } finally {
       setBusy(false)
     }
   }
-  /** Draws the first field of the first line. */
-  async function show() {
+  /** Opens the first measurement that was written in Explore and plots its first field. */
+  async function plotFirstField() {
     const name = /^\s*((?:\\.|[^\\, ])+)/m.exec(text.replace(/^\s*(#.*)?\n/gm, ''))![1].replace(/\\(.)/g, '$1')
     const { fields, tags } = (await describe(db, policy, [name]))[name]
     const [field, type] = Object.entries(fields)[0] ?? []
-    if (field) go({ page: 'explore', db, rp: policy, from: 'now-1h', to: 'now', view: 'chart', q: chartOf(name, field, type, tags.slice(0, 1)) })
+    if (field) navigate({ page: 'explore', db, rp: policy, from: 'now-1h', to: 'now', view: 'chart', q: chartQuery(name, field, type, tags.slice(0, 1)) })
   }
 
-  const mend = (draft: Draft) => {
+  const loadDraft = (draft: Draft) => {
     setDb(draft.db)
     setPolicy(draft.policy)
     setPrecision(draft.precision)
@@ -87,114 +87,117 @@ export function Write({ isFirst }: { isFirst?: boolean }) {
   }
 
   return <div class="page narrow">
-    <header><h1>{isFirst ? 'No data yet. Let us change that.' : 'Write'}</h1></header>
-    {isFirst && <p class="lead">These are temperatures of three cities in line protocol: <code>measurement,tag=value field=value time</code>.
-      Write them, and you see them.</p>}
+    <header><h1>{isOnboarding ? 'No data yet' : 'Write'}</h1></header>
+    {isOnboarding && <p class="lead">This sample has temperatures for three cities, in line protocol: <code>measurement,tag=value field=value time</code>.
+      Write it to see your first chart.</p>}
     <div class="bar">
       <label class="choice">Database <input value={db} list="databases" onInput={event => { setDb(event.currentTarget.value); setPolicy('') }} /></label>
-      <PolicyChoice db={db} rp={policy} onChange={setPolicy} />
+      <PolicyPicker db={db} rp={policy} onChange={setPolicy} />
       <datalist id="databases">{databases.value?.map(name => <option value={name} />)}</datalist>
-      <label class="choice">Times in <select value={precision} onChange={event => setPrecision(event.currentTarget.value)}>
+      <label class="choice">Precision <select value={precision} onChange={event => setPrecision(event.currentTarget.value)}>
         {PRECISIONS.map(([value, name]) => <option value={value}>{name}</option>)}</select></label>
     </div>
     <textarea rows={10} spellcheck={false} aria-label="Points in line protocol" placeholder="weather,city=Oslo temperature=4.2" value={text}
       onInput={event => setText(event.currentTarget.value)} />
-    {bad.length > 0 && <div class="notice" role="status">
-      <b>{bad.length === 1 ? 'A line is no point' : `${count(bad.length)} lines are no points`}</b>
-      <ul>{bad.slice(0, BAD_LINES_SHOWN).map(({ line, reason }) => <li>Line {line}: {reason}</li>)}</ul>
+    {invalid.length > 0 && <div class="notice" role="status">
+      <b>{invalid.length === 1 ? 'Invalid line' : `${formatCount(invalid.length)} invalid lines`}</b>
+      <ul>{invalid.slice(0, INVALID_LINES_SHOWN).map(({ line, reason }) => <li>Line {line}: {reason}</li>)}</ul>
     </div>}
     {error && <p class="error" role="alert">{error}</p>}
-    <p><button class="main big" onClick={write} disabled={!text.trim() || !db || isBusy}>{isFirst ? 'Write them and show me' : may('READ', db) ? 'Write and show' : 'Write'}</button></p>
-    {!isFirst && <Rejects db={db} onMend={mend} />}
-    <Files db={db} policy={policy} precision={precision} isFirst={isFirst} />
-    <details open={isFirst}><summary>Send from a program</summary><pre tabIndex={0}>{programs(db)}</pre></details>
+    <p><button class="main big" onClick={write} disabled={!text.trim() || !db || isBusy}>{isOnboarding ? 'Write sample data' : hasPrivilege('READ', db) ? 'Write and explore' : 'Write'}</button></p>
+    {!isOnboarding && <Rejects db={db} onEdit={loadDraft} />}
+    <FileImport db={db} policy={policy} precision={precision} isOnboarding={isOnboarding} />
+    <details open={isOnboarding}><summary>Write from curl or Telegraf</summary><pre tabIndex={0}>{clientExamples(db)}</pre></details>
   </div>
 }
 
-function programs(db: string): string {
-  const address = new URL('..', location.href).href.replace(/\/$/, '')
-  const login = me.value?.users ? ` -u 'user:password'` : ''
-  const telegraf = me.value?.users ? '\n  username = "user"\n  password = "password"' : ''
-  return `curl${login} '${address}/write?db=${encodeURIComponent(db)}' --data-binary 'weather,city=Oslo temperature=4.2'
+function clientExamples(db: string): string {
+  const url = new URL('..', location.href).href.replace(/\/$/, '')
+  const login = session.value?.users ? ` -u 'user:password'` : ''
+  const telegraf = session.value?.users ? '\n  username = "user"\n  password = "password"' : ''
+  return `curl${login} '${url}/write?db=${encodeURIComponent(db)}' --data-binary 'weather,city=Oslo temperature=4.2'
 
 # telegraf.conf
 [[outputs.influxdb]]
-  urls = ["${address}"]
+  urls = ["${url}"]
   database = "telegraf"${telegraf}`
 }
 
-type Progress = { name: string; read: number; size: number; isDone: boolean; refused: Map<string, number> }
+type Progress = { name: string; read: number; size: number; isDone: boolean; rejected: Map<string, number> }
 
-// The state of an import outlives its page, because the first page is replaced as soon as a database exists.
+// Import state is global because the onboarding page unmounts as soon as a database exists.
 const importProgress = signal<Progress | null>(null)
 const importError = signal('')
 
-function Files({ db, policy, precision, isFirst }: Target & { precision: string; isFirst?: boolean }) {
-  const [isOver, setOver] = useState(false)
+function FileImport({ db, policy, precision, isOnboarding }: Target & { precision: string; isOnboarding?: boolean }) {
+  const [isDragOver, setDragOver] = useState(false)
   const [progress, error] = [importProgress.value, importError.value]
   const setProgress = (progress: Progress | null) => void (importProgress.value = progress)
 
   function report(problem: string) {
-    say(problem)
-    if (isFirst) go({ page: 'write' })
+    showToast(problem)
+    if (isOnboarding) navigate({ page: 'write' })
   }
 
-  async function take(file: File) {
+  async function importFile(file: File) {
     importError.value = ''
     setProgress(null)
-    const refused = new Map<string, number>()
-    const headings = new Headings({ db, policy })
-    let run = 0
+    const rejected = new Map<string, number>()
+    const parser = new ExportParser({ db, policy })
+    let executedCount = 0
     try {
-      for await (const { text, read } of pieces(file)) {
-        const batches = headings.read(text)
-        const statements = headings.statements.slice(run)
+      for await (const { text, read } of readChunks(file)) {
+        const batches = parser.read(text)
+        const statements = parser.statements.slice(executedCount)
         if (statements.length) {
-          if (!(await confirmed(`${file.name} wants this run first`, statements.join('\n')))) return setProgress(null)
-          for (const statement of statements) await query(statement, { isUrgent: true })
+          if (!(await askConfirmation(`Run the statements in ${file.name} before importing?`, statements.join('\n')))) return setProgress(null)
+          for (const statement of statements) await query(statement, { skipsQueue: true })
           await loadDatabases()
-          run = headings.statements.length
+          executedCount = parser.statements.length
         }
         for (const { lines, ...target } of batches) {
-          if (!(await ensure(target.db))) throw new Error(`The import stopped because database ${target.db} does not exist.`)
-          await put(lines, target, precision).catch((error: Refused) => {
+          if (!(await ensureDatabase(target.db))) throw new Error(`The import stopped because database ${target.db} does not exist.`)
+          await writeLines(lines, target, precision).catch((error: ApiError) => {
             if (error.status !== 400) throw error
-            for (const [reason, lines] of reasons(error.message)) refused.set(reason, (refused.get(reason) ?? 0) + lines)
+            for (const [reason, lines] of countByReason(error.message)) rejected.set(reason, (rejected.get(reason) ?? 0) + lines)
           })
         }
-        setProgress({ name: file.name, read, size: file.size, isDone: false, refused })
+        setProgress({ name: file.name, read, size: file.size, isDone: false, rejected })
       }
-      setProgress({ name: file.name, read: file.size, size: file.size, isDone: true, refused })
-      forgetSchema()
+      setProgress({ name: file.name, read: file.size, size: file.size, isDone: true, rejected })
+      clearSchemaCache()
       await loadDatabases()
-      if (refused.size) report(`${file.name} has rejected lines`)
-      else say(`${file.name} is written`)
+      if (rejected.size) report(`${file.name} has rejected lines`)
+      else showToast(`Imported ${file.name}`)
     } catch (error) {
       importError.value = (error as Error).message
-      report(`The import of ${file.name} failed`)
+      report(`Failed to import ${file.name}`)
     }
   }
   return <>
-    <label class={isOver ? 'drop over' : 'drop'} onDragOver={event => { event.preventDefault(); setOver(true) }} onDragLeave={() => setOver(false)}
-      onDrop={event => { event.preventDefault(); setOver(false); const file = event.dataTransfer?.files[0]; if (file) take(file) }}>
-      <input type="file" class="hidden-text" onChange={event => { const file = event.currentTarget.files?.[0]; if (file) take(file) }} />
-      <b>Drop a file of lines here</b> or choose one; exports of InfluxDB and gzip too
-      {progress && <><progress max={progress.size} value={progress.read} aria-label={progress.name} /><span role="status">{bytes(progress.read)} of {bytes(progress.size)}{progress.isDone && ', done'}</span></>}
+    <label class={isDragOver ? 'drop over' : 'drop'} onDragOver={event => { event.preventDefault(); setDragOver(true) }} onDragLeave={() => setDragOver(false)}
+      onDrop={event => { event.preventDefault(); setDragOver(false); const file = event.dataTransfer?.files[0]; if (file) importFile(file) }}>
+      <input type="file" class="hidden-text" onChange={event => { const file = event.currentTarget.files?.[0]; if (file) importFile(file) }} />
+      <b>Drop a line protocol file here</b> or click to browse. InfluxDB exports and gzip are supported.
+      {progress && <><progress max={progress.size} value={progress.read} aria-label={progress.name} /><span role="status">{formatBytes(progress.read)} of {formatBytes(progress.size)}{progress.isDone && ', done'}</span></>}
     </label>
     {error && <p class="error" role="alert">{error}</p>}
-    {progress && progress.refused.size > 0 && <div class="notice"><b>Refused</b>
-      <ul>{[...progress.refused].map(([reason, lines]) => <li>{count(lines)} × {reason}</li>)}</ul></div>}
+    {progress && progress.rejected.size > 0 && <div class="notice"><b>Rejected lines</b>
+      <ul>{[...progress.rejected].map(([reason, lines]) => <li>{formatCount(lines)} × {reason}</li>)}</ul></div>}
   </>
 }
 
-/** How many lines were refused, by why: `unable to parse '…': why` for each bad one, and a count of dropped points. */
-export function reasons(message: string): Map<string, number> {
+/**
+ * Counts rejected lines by reason, using a write error's `unable to parse '…': reason` entries or its dropped
+ * count.
+ */
+export function countByReason(message: string): Map<string, number> {
   const found = new Map<string, number>()
   const add = (reason: string, lines: number) => found.set(reason, (found.get(reason) ?? 0) + lines)
   const dropped = /^partial write: ([^]*) dropped=(\d+)$/.exec(message)
   const text = dropped ? dropped[1] : message
-  const bad = [...text.matchAll(/unable to parse '[^]*?': (.*)(?=\n|$)/g)]
-  bad.forEach(([, reason]) => add(reason, 1))
-  if (!bad.length) add(text, Number(dropped?.[2] ?? 1))
+  const invalid = [...text.matchAll(/unable to parse '[^]*?': (.*)(?=\n|$)/g)]
+  invalid.forEach(([, reason]) => add(reason, 1))
+  if (!invalid.length) add(text, Number(dropped?.[2] ?? 1))
   return found
 }
