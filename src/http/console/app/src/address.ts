@@ -3,9 +3,29 @@
 import { signal } from '@preact/signals'
 
 export type Route = {
-  page: string; db: string; rp: string; q: string; from: string; to: string; refresh: string; view: string; node: string; find: string
+  page: string
+  db: string
+  rp: string
+  q: string
+  from: string
+  to: string
+  refresh: string
+  view: string
+  node: string
+  find: string
 }
-const DEFAULTS: Route = { page: 'explore', db: '', rp: '', q: '', from: 'now-1h', to: 'now', refresh: '', view: 'chart', node: '', find: '' }
+const DEFAULTS: Route = {
+  page: 'explore',
+  db: '',
+  rp: '',
+  q: '',
+  from: 'now-1h',
+  to: 'now',
+  refresh: '',
+  view: 'chart',
+  node: '',
+  find: '',
+}
 const KEYS = ['db', 'rp', 'from', 'to', 'refresh', 'view', 'node', 'find', 'q'] as const
 
 /** Parses a URL fragment, using defaults for missing parameters. */

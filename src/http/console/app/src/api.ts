@@ -3,10 +3,26 @@ import { signal } from '@preact/signals'
 
 /** A bigint is an integer that a number cannot hold exactly. */
 export type Value = number | bigint | string | boolean | null
-export type Series = { statement?: number; name: string; tags?: Record<string, string>; columns: string[]; values: Value[][] }
-export type QueryResult = { series: Series[]; rows: number; ms: number; bytes: number; isTruncated: boolean; messages: string[] }
+export type Series = {
+  statement?: number
+  name: string
+  tags?: Record<string, string>
+  columns: string[]
+  values: Value[][]
+}
+export type QueryResult = {
+  series: Series[]
+  rows: number
+  ms: number
+  bytes: number
+  isTruncated: boolean
+  messages: string[]
+}
 export class ApiError extends Error {
-  constructor(text: string, public status: number) {
+  constructor(
+    text: string,
+    public status: number,
+  ) {
     super(text)
   }
 }
@@ -54,7 +70,10 @@ export async function send(path: string, init: RequestInit = {}): Promise<Respon
 function pollUntilOnline() {
   isOffline.value = true
   const timer = setInterval(async () => {
-    const isOnline = await fetch('../ping', { credentials: 'omit' }).then(() => true, () => false)
+    const isOnline = await fetch('../ping', { credentials: 'omit' }).then(
+      () => true,
+      () => false,
+    )
     if (isOnline) isOffline.value = false
     if (!isOffline.value) clearInterval(timer)
   }, RECONNECT_INTERVAL_MS)
@@ -171,7 +190,8 @@ export class ResultBuilder implements QueryResult {
     for (const result of part.results ?? []) {
       if (result.error) throw new ApiError(result.error, this.status)
       for (const message of result.messages ?? []) this.messages.push(message.text)
-      for (const series of result.series ?? []) this.add({ ...series, statement: result.statement_id, values: series.values ?? [] })
+      for (const series of result.series ?? [])
+        this.add({ ...series, statement: result.statement_id, values: series.values ?? [] })
     }
   }
 
@@ -191,13 +211,18 @@ export function parseExact(json: string) {
   if (!/[[,:]-?\d{16,}[,\]}]/.test(json)) return JSON.parse(json)
   // Wrap large integers in an object with an empty key. Tag keys are never empty, so this is unambiguous.
   const marked = json.replace(/"(?:[^"\\]|\\.)*"|-?\d+(?:\.\d+)?(?:[eE][+-]?\d+)?/g, token =>
-    /^-?\d{16,}$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"":"${token}"}` : token)
+    /^-?\d{16,}$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"":"${token}"}` : token,
+  )
   return JSON.parse(marked, (_, value) => (value?.[''] ? BigInt(value['']) : value))
 }
 
 /** What the server's parser found in a query. The fields are documented in `src/http/console/parse.rs`. */
 export type Parsed = {
-  effect: 'read' | 'change' | 'destructive'; hasSecret: boolean; source: string | null; from: number | null; to: number | null
+  effect: 'read' | 'change' | 'destructive'
+  hasSecret: boolean
+  source: string | null
+  from: number | null
+  to: number | null
 }
 
 /** Parses a query on the server without executing it. Throws the parse error if the query is invalid. */
@@ -213,11 +238,19 @@ export async function queryColumn(q: string, db?: string, at = 0): Promise<strin
 /** Returns the rows of a result as objects that include the series name, tags and statement ID. */
 export const records = (result: QueryResult): Record<string, any>[] =>
   result.series.flatMap(({ name: series, statement, tags, columns, values }) =>
-    values.map(row => ({ series, statement, ...tags, ...Object.fromEntries(columns.map((column, at) => [column, row[at]])) })))
+    values.map(row => ({
+      series,
+      statement,
+      ...tags,
+      ...Object.fromEntries(columns.map((column, at) => [column, row[at]])),
+    })),
+  )
 
 /** Quotes an InfluxQL identifier. */
-export const quoteIdent = (name: string) => '"' + name.replace(/\\/g, '\\\\').replace(/"/g, '\\"').replace(/\n/g, '\\n') + '"'
+export const quoteIdent = (name: string) =>
+  '"' + name.replace(/\\/g, '\\\\').replace(/"/g, '\\"').replace(/\n/g, '\\n') + '"'
 /** Quotes an InfluxQL string literal. */
-export const quoteString = (value: string) => "'" + value.replace(/\\/g, '\\\\').replace(/'/g, "\\'").replace(/\n/g, '\\n') + "'"
+export const quoteString = (value: string) =>
+  "'" + value.replace(/\\/g, '\\\\').replace(/'/g, "\\'").replace(/\n/g, '\\n') + "'"
 /** Returns a case-insensitive InfluxQL regex for a substring. Special characters match any character. */
 export const containsRegex = (part: string) => `/(?i)${part.replace(/[^\w\s-]/g, '.')}/`

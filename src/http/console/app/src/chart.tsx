@@ -32,7 +32,11 @@ const TIME_FORMATS = [
 ]
 
 const axisNumber = (value: number | null) =>
-  value === null ? '' : Math.abs(value) >= 1e4 ? formatNumber(value).replace(/\.0+ /, ' ') : String(Number(value.toPrecision(6)))
+  value === null
+    ? ''
+    : Math.abs(value) >= 1e4
+      ? formatNumber(value).replace(/\.0+ /, ' ')
+      : String(Number(value.toPrecision(6)))
 
 export function Chart(props: ChartProps) {
   const { x, lines, hidden, range, height, focus } = props
@@ -44,7 +48,11 @@ export function Chart(props: ChartProps) {
     const container = host.current!
     const css = getComputedStyle(document.documentElement)
     const grid = { stroke: css.getPropertyValue('--grid'), width: 1 }
-    const common = { stroke: css.getPropertyValue('--dim'), grid, font: '12px ' + css.getPropertyValue('--sans') }
+    const common = {
+      stroke: css.getPropertyValue('--dim'),
+      grid,
+      font: '12px ' + css.getPropertyValue('--sans'),
+    }
     const isThin = lines.length > THIN_LINES_THRESHOLD
     let nearest: number | null = null
 
@@ -64,7 +72,9 @@ export function Chart(props: ChartProps) {
     // The solid line omits the point of an incomplete last window, which `drawPartialWindow` connects with
     // dashes.
     const solidValues = (line: Line) =>
-      (props.isLastWindowPartial && line.segments.at(-1)?.[0] !== x.length - 1 ? [...line.values.slice(0, -1), null] : line.values)
+      props.isLastWindowPartial && line.segments.at(-1)?.[0] !== x.length - 1
+        ? [...line.values.slice(0, -1), null]
+        : line.values
     const drawPartialWindow = (chart: uPlot, at: number) => {
       const line = lines[at - 1]
       const end = x.length - 1
@@ -89,47 +99,71 @@ export function Chart(props: ChartProps) {
     }
 
     const pixel = (chart: uPlot, at: number) => Math.round(chart.valToPos(x[at], 'x', true))
-    const gaps = ({ segments }: Line) => (chart: uPlot) =>
-      segments.slice(1).map(([first], at): [number, number] => [pixel(chart, segments[at][1]), pixel(chart, first)])
-    const dots = ({ segments }: Line) => (chart: uPlot, _: number, showsAll: boolean) => {
-      const narrow = segments.filter(([first, last]) => pixel(chart, last) - pixel(chart, first) < SEGMENT_MIN_PX)
-      return showsAll || !narrow.length ? null : narrow.map(([first]) => first)
-    }
+    const gaps =
+      ({ segments }: Line) =>
+      (chart: uPlot) =>
+        segments
+          .slice(1)
+          .map(([first], at): [number, number] => [pixel(chart, segments[at][1]), pixel(chart, first)])
+    const dots =
+      ({ segments }: Line) =>
+      (chart: uPlot, _: number, showsAll: boolean) => {
+        const narrow = segments.filter(
+          ([first, last]) => pixel(chart, last) - pixel(chart, first) < SEGMENT_MIN_PX,
+        )
+        return showsAll || !narrow.length ? null : narrow.map(([first]) => first)
+      }
 
-    const chart = new uPlot({
-      width: container.clientWidth,
-      height,
-      padding: [12, 18, 0, 0],
-      legend: { show: false },
-      focus: { alpha: isThin ? 0.18 : 0.35 },
-      cursor: { focus: { prox: 24 }, drag: { x: true, y: false, setScale: false }, points: { size: 7 } },
-      ...(isUtc.value ? { tzDate: (seconds: number) => uPlot.tzDate(new Date(seconds * 1000), 'Etc/UTC') } : {}),
-      scales: {
-        x: { range: () => range },
-        y: { range: (_, min, max) => (min === null ? [0, 1] : uPlot.rangeNum(min, max === min ? max + 1 : max, 0.08, true)) },
+    const chart = new uPlot(
+      {
+        width: container.clientWidth,
+        height,
+        padding: [12, 18, 0, 0],
+        legend: { show: false },
+        focus: { alpha: isThin ? 0.18 : 0.35 },
+        cursor: { focus: { prox: 24 }, drag: { x: true, y: false, setScale: false }, points: { size: 7 } },
+        ...(isUtc.value
+          ? { tzDate: (seconds: number) => uPlot.tzDate(new Date(seconds * 1000), 'Etc/UTC') }
+          : {}),
+        scales: {
+          x: { range: () => range },
+          y: {
+            range: (_, min, max) =>
+              min === null ? [0, 1] : uPlot.rangeNum(min, max === min ? max + 1 : max, 0.08, true),
+          },
+        },
+        axes: [
+          { ...common, ticks: grid, values: TIME_FORMATS as uPlot.Axis.Values },
+          { ...common, ticks: { show: false }, size: 58, values: (_, values) => values.map(axisNumber) },
+        ],
+        series: [
+          {},
+          ...lines.map((line, at) => ({
+            label: line.label,
+            stroke: line.color,
+            width: isThin ? 1.1 : 1.6,
+            show: !hidden.has(at),
+            gaps: gaps(line),
+            points: { show: line.values.length * 14 < container.clientWidth, filter: dots(line) },
+          })),
+        ],
+        hooks: {
+          setSelect: [
+            self => {
+              const { left, width } = self.select
+              if (width > DRAG_MIN_PX)
+                props.onZoom(self.posToVal(left, 'x') * 1000, self.posToVal(left + width, 'x') * 1000)
+              self.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false)
+            },
+          ],
+          setSeries: [(_, at) => (nearest = at)],
+          setCursor: [showTooltip],
+          drawSeries: [drawPartialWindow],
+        },
       },
-      axes: [
-        { ...common, ticks: grid, values: TIME_FORMATS as uPlot.Axis.Values },
-        { ...common, ticks: { show: false }, size: 58, values: (_, values) => values.map(axisNumber) },
-      ],
-      series: [
-        {},
-        ...lines.map((line, at) => ({
-          label: line.label, stroke: line.color, width: isThin ? 1.1 : 1.6, show: !hidden.has(at), gaps: gaps(line),
-          points: { show: line.values.length * 14 < container.clientWidth, filter: dots(line) },
-        })),
-      ],
-      hooks: {
-        setSelect: [self => {
-          const { left, width } = self.select
-          if (width > DRAG_MIN_PX) props.onZoom(self.posToVal(left, 'x') * 1000, self.posToVal(left + width, 'x') * 1000)
-          self.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false)
-        }],
-        setSeries: [(_, at) => (nearest = at)],
-        setCursor: [showTooltip],
-        drawSeries: [drawPartialWindow],
-      },
-    }, [x, ...lines.map(solidValues)] as uPlot.AlignedData, container)
+      [x, ...lines.map(solidValues)] as uPlot.AlignedData,
+      container,
+    )
     plot.current = chart
     const observer = new ResizeObserver(() => chart.setSize({ width: container.clientWidth, height }))
     observer.observe(container)
@@ -141,12 +175,21 @@ export function Chart(props: ChartProps) {
 
   useEffect(() => {
     const chart = plot.current!
-    chart.batch(() => lines.forEach((_, at) => {
-      if (chart.series[at + 1].show === hidden.has(at)) chart.setSeries(at + 1, { show: !hidden.has(at) })
-    }))
+    chart.batch(() =>
+      lines.forEach((_, at) => {
+        if (chart.series[at + 1].show === hidden.has(at)) chart.setSeries(at + 1, { show: !hidden.has(at) })
+      }),
+    )
   }, [hidden])
   useEffect(() => plot.current?.setSeries(focus === null ? null : focus + 1, { focus: true }), [focus])
 
   const label = `Chart of ${lines.length} series. The table below lists their values.`
-  return <div class="plot" ref={host} role="img" aria-label={label}><div class="tip" ref={tooltip} hidden><b /><span /></div></div>
+  return (
+    <div class="plot" ref={host} role="img" aria-label={label}>
+      <div class="tip" ref={tooltip} hidden>
+        <b />
+        <span />
+      </div>
+    </div>
+  )
 }

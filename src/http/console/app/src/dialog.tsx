@@ -20,7 +20,11 @@ export const askConfirmation = (title: string, statement: string, name?: string)
   new Promise<boolean>(resolve => (pending.value = { title, statement, name, resolve }))
 
 /** Runs a statement after confirmation and shows the outcome in a toast. Returns whether it succeeded. */
-export async function confirmAndRun(title: string, statement: string, options: { db?: string; name?: string; onSuccess?(): unknown } = {}): Promise<boolean> {
+export async function confirmAndRun(
+  title: string,
+  statement: string,
+  options: { db?: string; name?: string; onSuccess?(): unknown } = {},
+): Promise<boolean> {
   const masked = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
   if (!(await askConfirmation(title, masked, options.name))) return false
   try {
@@ -49,16 +53,36 @@ export function ConfirmDialog() {
     confirmation.resolve(isConfirmed)
   }
   const isReady = !confirmation.name || input === confirmation.name
-  return <dialog ref={dialog} aria-labelledby="confirm-title" onCancel={() => close(false)}>
-    <form onSubmit={event => { event.preventDefault(); if (isReady) close(true) }}>
-      <h2 id="confirm-title">{confirmation.title}</h2>
-      <pre>{confirmation.statement}</pre>
-      {confirmation.name && <label class="field">Type <b>{confirmation.name}</b> to confirm
-        <input value={input} autofocus autocomplete="off" onInput={event => setInput(event.currentTarget.value)} /></label>}
-      <div class="bar end">
-        <button type="button" class="ghost" onClick={() => close(false)}>Cancel</button>
-        <button class="main" disabled={!isReady}>Confirm</button>
-      </div>
-    </form>
-  </dialog>
+  return (
+    <dialog ref={dialog} aria-labelledby="confirm-title" onCancel={() => close(false)}>
+      <form
+        onSubmit={event => {
+          event.preventDefault()
+          if (isReady) close(true)
+        }}
+      >
+        <h2 id="confirm-title">{confirmation.title}</h2>
+        <pre>{confirmation.statement}</pre>
+        {confirmation.name && (
+          <label class="field">
+            Type <b>{confirmation.name}</b> to confirm
+            <input
+              value={input}
+              autofocus
+              autocomplete="off"
+              onInput={event => setInput(event.currentTarget.value)}
+            />
+          </label>
+        )}
+        <div class="bar end">
+          <button type="button" class="ghost" onClick={() => close(false)}>
+            Cancel
+          </button>
+          <button class="main" disabled={!isReady}>
+            Confirm
+          </button>
+        </div>
+      </form>
+    </dialog>
+  )
 }

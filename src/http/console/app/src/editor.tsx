@@ -22,16 +22,32 @@ const colors = HighlightStyle.define([
 const theme = EditorView.theme({
   '&': { fontSize: '14px', color: 'var(--text)', background: 'var(--card)', borderRadius: '9px' },
   '&.cm-focused': { outline: 'none' },
-  '.cm-content': { fontFamily: 'var(--mono)', padding: '12px 0', caretColor: 'var(--accent)', minHeight: '44px' },
+  '.cm-content': {
+    fontFamily: 'var(--mono)',
+    padding: '12px 0',
+    caretColor: 'var(--accent)',
+    minHeight: '44px',
+  },
   '.cm-line': { padding: '0 14px' },
   '.cm-placeholder': { color: 'var(--dim)' },
   '.cm-cursor': { borderLeftColor: 'var(--accent)', borderLeftWidth: '2px' },
   '.cm-scroller': { lineHeight: '1.55', maxHeight: '40vh' },
-  '.cm-selectionBackground, &.cm-focused .cm-selectionBackground': { background: 'var(--selected) !important' },
-  '.cm-tooltip': { background: 'var(--card)', border: '1px solid var(--line)', borderRadius: '8px', boxShadow: 'var(--shadow)', overflow: 'hidden' },
+  '.cm-selectionBackground, &.cm-focused .cm-selectionBackground': {
+    background: 'var(--selected) !important',
+  },
+  '.cm-tooltip': {
+    background: 'var(--card)',
+    border: '1px solid var(--line)',
+    borderRadius: '8px',
+    boxShadow: 'var(--shadow)',
+    overflow: 'hidden',
+  },
   '.cm-tooltip-autocomplete > ul': { fontFamily: 'var(--mono)', fontSize: '13px', maxHeight: '14em' },
   '.cm-tooltip-autocomplete > ul > li': { padding: '4px 10px !important' },
-  '.cm-tooltip-autocomplete > ul > li[aria-selected]': { background: 'var(--accent)', color: 'var(--on-accent)' },
+  '.cm-tooltip-autocomplete > ul > li[aria-selected]': {
+    background: 'var(--accent)',
+    color: 'var(--on-accent)',
+  },
   '.cm-completionDetail': { color: 'var(--dim)', fontStyle: 'normal', marginLeft: '1.2em', fontSize: '12px' },
   'li[aria-selected] .cm-completionDetail': { color: 'inherit' },
   '.cm-completionMatchedText': { textDecoration: 'none', fontWeight: '700' },
@@ -69,8 +85,10 @@ export function Editor(props: EditorProps) {
     const run = (editor: EditorView) => (latestProps.current.onRun(editor.state.doc.toString()), true)
     const step = (by: 1 | -1) => () => (latestProps.current.onHistoryStep(by), true)
     const keys = [
-      { key: 'Mod-Enter', run }, { key: 'Shift-Enter', run },
-      { key: 'Alt-ArrowUp', run: step(1) }, { key: 'Alt-ArrowDown', run: step(-1) },
+      { key: 'Mod-Enter', run },
+      { key: 'Shift-Enter', run },
+      { key: 'Alt-ArrowUp', run: step(1) },
+      { key: 'Alt-ArrowDown', run: step(-1) },
     ]
     const editor = new EditorView({
       root,
@@ -78,12 +96,25 @@ export function Editor(props: EditorProps) {
       state: EditorState.create({
         doc: props.content.text,
         extensions: [
-          history(), drawSelection(), closeBrackets(), bracketMatching(), influxql, syntaxHighlighting(colors), theme, EditorView.lineWrapping,
+          history(),
+          drawSelection(),
+          closeBrackets(),
+          bracketMatching(),
+          influxql,
+          syntaxHighlighting(colors),
+          theme,
+          EditorView.lineWrapping,
           placeholder('SELECT …   Ctrl+Space to autocomplete, Ctrl+Enter to run'),
           EditorView.contentAttributes.of({ 'aria-label': 'InfluxQL query' }),
-          autocompletion({ override: [context => complete(context, latestProps.current.schema, latestProps.current.db)], icons: false, activateOnTypingDelay: 40 }),
+          autocompletion({
+            override: [context => complete(context, latestProps.current.schema, latestProps.current.db)],
+            icons: false,
+            activateOnTypingDelay: 40,
+          }),
           keymap.of([...keys, ...completionKeymap, ...defaultKeymap, ...historyKeymap]),
-          EditorView.updateListener.of(update => update.docChanged && latestProps.current.onChange(update.state.doc.toString())),
+          EditorView.updateListener.of(
+            update => update.docChanged && latestProps.current.onChange(update.state.doc.toString()),
+          ),
         ],
       }),
     })
@@ -113,5 +144,7 @@ function markError(view: EditorView, error: string) {
   const to = from + (/^\S+/.exec(state.sliceDoc(from, line.to))?.[0].length ?? 0)
   // If the error is at the end of a line, underline the last character.
   const start = to > from ? from : Math.max(line.from, from - 1)
-  view.dispatch(setDiagnostics(state, [{ from: start, to: Math.max(to, from), severity: 'error', message: error }]))
+  view.dispatch(
+    setDiagnostics(state, [{ from: start, to: Math.max(to, from), severity: 'error', message: error }]),
+  )
 }

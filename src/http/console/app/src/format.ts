@@ -4,7 +4,12 @@ import { signal } from '@preact/signals'
 /** Whether times are shown in UTC instead of the browser's time zone. */
 export const isUtc = signal(localStorage.getItem('tidemark-utc') === 'true')
 
-const SCALES: [number, string][] = [[1e12, ' T'], [1e9, ' G'], [1e6, ' M'], [1e4, ' k']]
+const SCALES: [number, string][] = [
+  [1e12, ' T'],
+  [1e9, ' G'],
+  [1e6, ' M'],
+  [1e4, ' k'],
+]
 
 /** Formats a number with about three significant digits. Other values are converted to strings. */
 export function formatNumber(value: unknown): string {
@@ -45,7 +50,10 @@ const GO_UNITS: Record<string, number> = { h: 36e5, m: 6e4, s: 1e3, ms: 1, µs: 
 
 /** Parses a Go duration such as `1h0m0s` into milliseconds. */
 export const durationMs = (text: string) =>
-  [...text.matchAll(/([\d.]+)(ms|µs|ns|h|m|s)/g)].reduce((sum, [, number, unit]) => sum + Number(number) * GO_UNITS[unit], 0)
+  [...text.matchAll(/([\d.]+)(ms|µs|ns|h|m|s)/g)].reduce(
+    (sum, [, number, unit]) => sum + Number(number) * GO_UNITS[unit],
+    0,
+  )
 
 /** Converts an RFC 3339 string to epoch milliseconds. Numbers are returned unchanged. */
 export const toEpochMs = (time: number | string) => (typeof time === 'number' ? time : Date.parse(time))
@@ -55,7 +63,12 @@ export function formatTimestamp(time: number | string): string {
   const date = new Date(toEpochMs(time))
   if (isNaN(+date)) return String(time)
   const text = isUtc.value ? date.toISOString().slice(0, 19).replace('T', ' ') : date.toLocaleString('sv')
-  const fraction = typeof time === 'string' ? (/\.\d+/.exec(time)?.[0] ?? '') : +date % 1000 ? '.' + String(+date % 1000).padStart(3, '0') : ''
+  const fraction =
+    typeof time === 'string'
+      ? (/\.\d+/.exec(time)?.[0] ?? '')
+      : +date % 1000
+        ? '.' + String(+date % 1000).padStart(3, '0')
+        : ''
   return text + fraction
 }
 

@@ -33,7 +33,9 @@ export function openHistory(user: string | null) {
 
 export function addToHistory(query: Omit<HistoryEntry, 'at'>) {
   // Read from storage again, because another tab may have changed or cleared it.
-  const others = read().filter(({ q, db, rp }) => q !== query.q || db !== query.db || (rp ?? '') !== (query.rp ?? ''))
+  const others = read().filter(
+    ({ q, db, rp }) => q !== query.q || db !== query.db || (rp ?? '') !== (query.rp ?? ''),
+  )
   queryHistory.value = [{ ...query, at: Date.now() }, ...others].slice(0, ENTRIES_MAX)
   localStorage.setItem(KEY, JSON.stringify({ user: owner, entries: queryHistory.value } satisfies Stored))
 }

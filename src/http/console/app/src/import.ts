@@ -31,7 +31,8 @@ export class ExportParser {
       if (directive) {
         flush()
         if (directive[1] === 'CONTEXT-DATABASE') this.target = { db: directive[2] ?? '', policy: '' }
-        else if (directive[1] === 'CONTEXT-RETENTION-POLICY') this.target = { ...this.target, policy: directive[2] ?? '' }
+        else if (directive[1] === 'CONTEXT-RETENTION-POLICY')
+          this.target = { ...this.target, policy: directive[2] ?? '' }
         else this.isDdl = directive[1] === 'DDL'
       } else if (!this.isDdl) lines.push(line)
       else if (line.trim() && !line.startsWith('#')) this.statements.push(line.trim())
@@ -46,14 +47,22 @@ export async function* readChunks(file: File): AsyncGenerator<{ text: string; re
   const magic = new Uint8Array(await file.slice(0, 2).arrayBuffer())
   const isGzip = magic[0] === 0x1f && magic[1] === 0x8b
   let read = 0
-  const counted = file.stream().pipeThrough(new TransformStream<Uint8Array, Uint8Array>({
-    transform(chunk, out) {
-      read += chunk.length
-      out.enqueue(chunk)
-    },
-  }))
-  const plain = isGzip ? counted.pipeThrough(new DecompressionStream('gzip') as unknown as TransformStream<Uint8Array, Uint8Array>) : counted
-  const reader = plain.pipeThrough(new TextDecoderStream() as unknown as TransformStream<Uint8Array, string>).getReader()
+  const counted = file.stream().pipeThrough(
+    new TransformStream<Uint8Array, Uint8Array>({
+      transform(chunk, out) {
+        read += chunk.length
+        out.enqueue(chunk)
+      },
+    }),
+  )
+  const plain = isGzip
+    ? counted.pipeThrough(
+        new DecompressionStream('gzip') as unknown as TransformStream<Uint8Array, Uint8Array>,
+      )
+    : counted
+  const reader = plain
+    .pipeThrough(new TextDecoderStream() as unknown as TransformStream<Uint8Array, string>)
+    .getReader()
   let text = ''
   for (;;) {
     const { done, value } = await reader.read()

@@ -14,15 +14,36 @@ const KEYWORDS = (
 ).split(' ')
 
 const FUNCTIONS: Record<string, string> = {
-  mean: 'average', sum: 'sum of values', count: 'number of values', min: 'smallest', max: 'largest', median: '50th percentile',
-  percentile: '(field, N)', first: 'oldest', last: 'newest', spread: 'max − min', stddev: 'standard deviation', mode: 'most frequent',
-  distinct: 'unique values', top: '(field, N)', bottom: '(field, N)', derivative: 'rate of change', difference: 'change between rows',
-  non_negative_derivative: 'rate of a counter', cumulative_sum: 'running total', moving_average: '(field, N)',
-  integral: 'area under the curve', elapsed: 'time between rows', holt_winters: 'forecast',
+  mean: 'average',
+  sum: 'sum of values',
+  count: 'number of values',
+  min: 'smallest',
+  max: 'largest',
+  median: '50th percentile',
+  percentile: '(field, N)',
+  first: 'oldest',
+  last: 'newest',
+  spread: 'max − min',
+  stddev: 'standard deviation',
+  mode: 'most frequent',
+  distinct: 'unique values',
+  top: '(field, N)',
+  bottom: '(field, N)',
+  derivative: 'rate of change',
+  difference: 'change between rows',
+  non_negative_derivative: 'rate of a counter',
+  cumulative_sum: 'running total',
+  moving_average: '(field, N)',
+  integral: 'area under the curve',
+  elapsed: 'time between rows',
+  holt_winters: 'forecast',
 }
 
 const PARAMETERS: [string, string][] = [
-  ['$from', 'start of the time range'], ['$to', 'end of the time range'], ['$step', 'automatic GROUP BY interval'], ['$timeFilter', 'time range condition (Grafana)'],
+  ['$from', 'start of the time range'],
+  ['$to', 'end of the time range'],
+  ['$step', 'automatic GROUP BY interval'],
+  ['$timeFilter', 'time range condition (Grafana)'],
 ]
 
 const keywords = new Set(KEYWORDS)
@@ -51,46 +72,77 @@ export const influxql = StreamLanguage.define({
   tokenTable: { parameter: tags.special(tags.variableName) },
 })
 
-const quoteIfNeeded = (name: string) => (/^[A-Za-z_]\w*$/.test(name) && !keywords.has(name.toUpperCase()) ? name : quoteIdent(name))
+const quoteIfNeeded = (name: string) =>
+  /^[A-Za-z_]\w*$/.test(name) && !keywords.has(name.toUpperCase()) ? name : quoteIdent(name)
 
 /** Inserts a quoted tag value, replacing the closing quote if the editor has already added one. */
 function insertTagValue(view: EditorView, completion: Completion, from: number, to: number) {
   const end = view.state.sliceDoc(to, to + 1) === "'" ? to + 1 : to
-  view.dispatch({ changes: { from, to: end, insert: completion.label }, selection: { anchor: from + completion.label.length }, userEvent: 'input.complete' })
+  view.dispatch({
+    changes: { from, to: end, insert: completion.label },
+    selection: { anchor: from + completion.label.length },
+    userEvent: 'input.complete',
+  })
 }
 
 /**
  * Returns the completions at the cursor. Keywords are not suggested unprompted before a word is started, so
  * that Enter still inserts a newline.
  */
-export async function complete(context: CompletionContext, schema: Schema, db: string): Promise<CompletionResult | null> {
+export async function complete(
+  context: CompletionContext,
+  schema: Schema,
+  db: string,
+): Promise<CompletionResult | null> {
   const before = context.state.sliceDoc(0, context.pos)
   const word = context.matchBefore(/[\w$"']*$/)!
   const isEmpty = word.from === word.to
-  const source = /\bfrom\s+(?:(?:"(?:\\.|[^"\\])*"|\w*)\.){0,2}(?:"((?:\\.|[^"\\])+)"|(\w+))/i.exec(context.state.doc.toString())
+  const source = /\bfrom\s+(?:(?:"(?:\\.|[^"\\])*"|\w*)\.){0,2}(?:"((?:\\.|[^"\\])+)"|(\w+))/i.exec(
+    context.state.doc.toString(),
+  )
   const name = source?.[1] ?? source?.[2] ?? ''
   const measurement = schema.measurements[name]
 
   const comparison = /(?:"([^"]+)"|(\w+))\s*(?:=|!=|<>)\s*'?[^'\s]*$/.exec(before)
   const tag = comparison?.[1] ?? comparison?.[2]
   if (tag && measurement?.tags.includes(tag)) {
-    const values = await queryColumn(`SHOW TAG VALUES FROM ${quoteIdent(name)} WITH KEY = ${quoteIdent(tag)} LIMIT 200`, db, 1).catch(() => [])
-    return { from: word.from, validFor: /^'?[^']*$/, options: values.map(value => ({ label: quotedText(value), type: 'text', detail: tag, apply: insertTagValue })) }
+    const values = await queryColumn(
+      `SHOW TAG VALUES FROM ${quoteIdent(name)} WITH KEY = ${quoteIdent(tag)} LIMIT 200`,
+      db,
+      1,
+    ).catch(() => [])
+    return {
+      from: word.from,
+      validFor: /^'?[^']*$/,
+      options: values.map(value => ({
+        label: quotedText(value),
+        type: 'text',
+        detail: tag,
+        apply: insertTagValue,
+      })),
+    }
   }
   if (/\b(from|measurement\s*=)\s+["\w]*$/i.test(before)) {
-    const options = Object.entries(schema.measurements).map(([name, { fields, tags }]) =>
-      ({ label: quoteIfNeeded(name), type: 'class', detail: `${Object.keys(fields).length} fields, ${tags.length} tags` }))
+    const options = Object.entries(schema.measurements).map(([name, { fields, tags }]) => ({
+      label: quoteIfNeeded(name),
+      type: 'class',
+      detail: `${Object.keys(fields).length} fields, ${tags.length} tags`,
+    }))
     return { from: word.from, options }
   }
   if (isEmpty && !context.explicit) return null
 
   const options = new Map<string, Completion>()
   const add = (option: Completion) => options.has(option.label) || options.set(option.label, option)
-  for (const { fields, tags } of measurement ? [measurement] : Object.values(schema.measurements).slice(0, 20)) {
-    for (const [field, type] of Object.entries(fields)) add({ label: quoteIfNeeded(field), type: 'property', detail: type, boost: 3 })
+  for (const { fields, tags } of measurement
+    ? [measurement]
+    : Object.values(schema.measurements).slice(0, 20)) {
+    for (const [field, type] of Object.entries(fields))
+      add({ label: quoteIfNeeded(field), type: 'property', detail: type, boost: 3 })
     for (const tag of tags) add({ label: quoteIfNeeded(tag), type: 'constant', detail: 'tag', boost: 2 })
   }
-  for (const [call, detail] of Object.entries(FUNCTIONS)) add({ label: call, apply: call + '(', type: 'function', detail, boost: 1 })
+  for (const [call, detail] of Object.entries(FUNCTIONS))
+    add({ label: call, apply: call + '(', type: 'function', detail, boost: 1 })
   for (const keyword of KEYWORDS) add({ label: keyword, type: 'keyword' })
   for (const [label, detail] of PARAMETERS) add({ label, type: 'variable', detail })
   return { from: word.from, options: [...options.values()], validFor: /^[\w$"]*$/ }

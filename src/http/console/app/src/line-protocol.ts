@@ -2,7 +2,8 @@
 
 export type InvalidLine = { line: number; text: string; reason: string }
 
-const VALUE = /^(?:-?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?|-?\d+[iu]|t|T|true|True|TRUE|f|F|false|False|FALSE|"(?:\\[^]|[^"\\])*")$/
+const VALUE =
+  /^(?:-?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?|-?\d+[iu]|t|T|true|True|TRUE|f|F|false|False|FALSE|"(?:\\[^]|[^"\\])*")$/
 const ESCAPED = /\\[^]/g
 
 /** Splits text into lines, skipping blank lines and comments. A newline inside quotes does not end a line. */
@@ -34,7 +35,8 @@ export function validateLine(line: string): string | null {
   for (const field of split(fields, ',')) {
     const [name, ...value] = split(field, '=')
     if (!name || !value.length || !value.join('=')) return `field "${field}" needs a key and a value`
-    if (!VALUE.test(value.join('='))) return `invalid field value "${value.join('=')}"; strings need double quotes, and integers end with i`
+    if (!VALUE.test(value.join('=')))
+      return `invalid field value "${value.join('=')}"; strings need double quotes, and integers end with i`
   }
   if (time !== undefined && !/^-?\d+$/.test(time)) return `invalid timestamp "${time}"; expected an integer`
   return more.length ? 'too many spaces; escape spaces in names as "\\ "' : null
@@ -53,7 +55,9 @@ const UNIT_MS: Record<string, number> = { ns: 1e-6, u: 1e-3, us: 1e-3, ms: 1, s:
  */
 export function withTimestamp(line: string, ms: number, precision: string): string {
   const hasTimestamp = split(line.trim(), ' ').filter(part => part !== '').length > 2
-  return hasTimestamp || !Number.isFinite(ms) ? line : `${line.trim()} ${BigInt(Math.floor(ms)) * 1_000_000n / BigInt(UNIT_MS[precision] * 1e6)}`
+  return hasTimestamp || !Number.isFinite(ms)
+    ? line
+    : `${line.trim()} ${(BigInt(Math.floor(ms)) * 1_000_000n) / BigInt(UNIT_MS[precision] * 1e6)}`
 }
 
 /** Splits at each separator that is neither escaped nor inside quotes. */

@@ -5,7 +5,14 @@ import { toEpochMs } from './format'
 import { type Segment, splitAtGaps } from './segments'
 
 export type Line = {
-  label: string; values: (number | null)[]; segments: Segment[]; color: string; last: number | null; min: number; max: number; mean: number
+  label: string
+  values: (number | null)[]
+  segments: Segment[]
+  color: string
+  last: number | null
+  min: number
+  max: number
+  mean: number
 }
 export type ChartData = { x: number[]; lines: Line[]; omitted: number }
 
@@ -18,34 +25,59 @@ const TOP_LINES = 50
 
 /** Pairs of colors for the light and dark themes. */
 const COLORS = [
-  ['#0b7a75', '#3fd0c4'], ['#c2410c', '#ff9a62'], ['#1d4ed8', '#7ea6ff'], ['#a21caf', '#e38bef'], ['#4d7c0f', '#a6d854'],
-  ['#b91c1c', '#ff8080'], ['#0369a1', '#5ec3f5'], ['#92400e', '#e0a458'], ['#6d28d9', '#b69bff'], ['#475569', '#a9b7c9'],
+  ['#0b7a75', '#3fd0c4'],
+  ['#c2410c', '#ff9a62'],
+  ['#1d4ed8', '#7ea6ff'],
+  ['#a21caf', '#e38bef'],
+  ['#4d7c0f', '#a6d854'],
+  ['#b91c1c', '#ff8080'],
+  ['#0369a1', '#5ec3f5'],
+  ['#92400e', '#e0a458'],
+  ['#6d28d9', '#b69bff'],
+  ['#475569', '#a9b7c9'],
 ]
 
 /** Returns `null` if there is nothing to plot. Labels omit tags that have the same value in every series. */
 export function toChartData(series: Series[], isDark: boolean): ChartData | null {
   const varyingTags = new Set<string>()
-  for (const { tags } of series) for (const [key, value] of Object.entries(tags ?? {})) if (value !== series[0].tags?.[key]) varyingTags.add(key)
+  for (const { tags } of series)
+    for (const [key, value] of Object.entries(tags ?? {}))
+      if (value !== series[0].tags?.[key]) varyingTags.add(key)
   const hasNames = new Set(series.map(entry => entry.name)).size > 1
   const tables: { x: number[]; lines: Line[] }[] = []
   for (const entry of series) {
     if (entry.columns[0] !== 'time') continue
-    const numeric = entry.columns.map((_, at) => at).slice(1).filter(at => entry.values.some(row => typeof row[at] === 'number'))
+    const numeric = entry.columns
+      .map((_, at) => at)
+      .slice(1)
+      .filter(at => entry.values.some(row => typeof row[at] === 'number'))
     if (!numeric.length) continue
-    const tags = Object.entries(entry.tags ?? {}).filter(([key]) => varyingTags.has(key)).map(([, value]) => value || '(none)').join(' · ')
+    const tags = Object.entries(entry.tags ?? {})
+      .filter(([key]) => varyingTags.has(key))
+      .map(([, value]) => value || '(none)')
+      .join(' · ')
     const [x, columns] = toColumns(entry.values, numeric)
     tables.push({
       x,
       lines: numeric.map((at, index) => {
-        const label = [hasNames && entry.name, tags, (numeric.length > 1 || !tags) && entry.columns[at]].filter(Boolean).join(' · ')
+        const label = [hasNames && entry.name, tags, (numeric.length > 1 || !tags) && entry.columns[at]]
+          .filter(Boolean)
+          .join(' · ')
         return { label, values: columns[index], segments: [], color: '', ...summary(columns[index]) }
       }),
     })
   }
   if (!tables.length) return null
   const all = tables.flatMap(table => table.lines)
-  const shown = all.length > LINES_MAX ? new Set([...all].sort((a, b) => (b.last ?? -Infinity) - (a.last ?? -Infinity)).slice(0, TOP_LINES)) : null
-  const visibleTables = shown ? tables.map(({ x, lines }) => ({ x, lines: lines.filter(line => shown.has(line)) })).filter(table => table.lines.length) : tables
+  const shown =
+    all.length > LINES_MAX
+      ? new Set([...all].sort((a, b) => (b.last ?? -Infinity) - (a.last ?? -Infinity)).slice(0, TOP_LINES))
+      : null
+  const visibleTables = shown
+    ? tables
+        .map(({ x, lines }) => ({ x, lines: lines.filter(line => shown.has(line)) }))
+        .filter(table => table.lines.length)
+    : tables
   const lines = visibleTables.flatMap(table => table.lines)
   lines.forEach((line, at) => (line.color = COLORS[at % COLORS.length][isDark ? 1 : 0]))
   const x = alignTimes(visibleTables, lines)
@@ -82,9 +114,17 @@ function summary(values: (number | null)[]) {
  */
 function alignTimes(tables: { x: number[]; lines: Line[] }[], lines: Line[]): number[] {
   const first = tables[0].x
-  const isSame = tables.every(({ x }) => x.length === first.length && x[0] === first[0] && x.at(-1) === first.at(-1) && x.every((time, at) => time === first[at]))
+  const isSame = tables.every(
+    ({ x }) =>
+      x.length === first.length &&
+      x[0] === first[0] &&
+      x.at(-1) === first.at(-1) &&
+      x.every((time, at) => time === first[at]),
+  )
   if (isSame) return first
-  const [x, ...columns] = uPlot.join(tables.map(table => [table.x, ...table.lines.map(line => line.values)] as uPlot.AlignedData))
+  const [x, ...columns] = uPlot.join(
+    tables.map(table => [table.x, ...table.lines.map(line => line.values)] as uPlot.AlignedData),
+  )
   lines.forEach((line, at) => (line.values = columns[at] as (number | null)[]))
   return x as number[]
 }

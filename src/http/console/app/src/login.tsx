@@ -9,7 +9,9 @@ async function logIn(user: string, password: string): Promise<string> {
     await fetchJson<Session>('me')
   } catch (error) {
     authHeader.value = null
-    return (error as { status?: number }).status === 401 ? 'Invalid username or password.' : (error as Error).message
+    return (error as { status?: number }).status === 401
+      ? 'Invalid username or password.'
+      : (error as Error).message
   }
   sessionStorage.setItem('tidemark-login', authHeader.value)
   await loadSession()
@@ -19,22 +21,45 @@ async function logIn(user: string, password: string): Promise<string> {
 /** Shows the login form. If `isFirstUser` is set, no users exist yet and the form creates an admin user. */
 export function Login({ isFirstUser }: { isFirstUser: boolean }) {
   const [error, setError] = useState('')
-  return <form class="login" onSubmit={async event => {
-    event.preventDefault()
-    const form = new FormData(event.currentTarget)
-    const [user, password] = [String(form.get('user')), String(form.get('password'))]
-    try {
-      if (isFirstUser) await query(`CREATE USER ${quoteIdent(user)} WITH PASSWORD ${quoteString(password)} WITH ALL PRIVILEGES`)
-      setError(await logIn(user, password))
-    } catch (error) {
-      setError((error as Error).message)
-    }
-  }}>
-    <h1>Tidemark</h1>
-    {isFirstUser && <p>Authentication is enabled, but no users exist. Create the first admin user.</p>}
-    <label class="field">Username<input name="user" autocomplete="username" autofocus required /></label>
-    <label class="field">Password<input name="password" type="password" autocomplete={isFirstUser ? 'new-password' : 'current-password'} required /></label>
-    {error && <p class="error" role="alert">{error}</p>}
-    <button class="main big">{isFirstUser ? 'Create admin user' : 'Log in'}</button>
-  </form>
+  return (
+    <form
+      class="login"
+      onSubmit={async event => {
+        event.preventDefault()
+        const form = new FormData(event.currentTarget)
+        const [user, password] = [String(form.get('user')), String(form.get('password'))]
+        try {
+          if (isFirstUser)
+            await query(
+              `CREATE USER ${quoteIdent(user)} WITH PASSWORD ${quoteString(password)} WITH ALL PRIVILEGES`,
+            )
+          setError(await logIn(user, password))
+        } catch (error) {
+          setError((error as Error).message)
+        }
+      }}
+    >
+      <h1>Tidemark</h1>
+      {isFirstUser && <p>Authentication is enabled, but no users exist. Create the first admin user.</p>}
+      <label class="field">
+        Username
+        <input name="user" autocomplete="username" autofocus required />
+      </label>
+      <label class="field">
+        Password
+        <input
+          name="password"
+          type="password"
+          autocomplete={isFirstUser ? 'new-password' : 'current-password'}
+          required
+        />
+      </label>
+      {error && (
+        <p class="error" role="alert">
+          {error}
+        </p>
+      )}
+      <button class="main big">{isFirstUser ? 'Create admin user' : 'Log in'}</button>
+    </form>
+  )
 }

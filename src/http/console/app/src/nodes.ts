@@ -2,7 +2,14 @@
 import { fetchJson } from './api'
 
 /** `told` is the node's payload, or null if it did not respond. The server defines these keys. */
-export type NodeResponse<T> = { id: number; host: string; http: string; this: boolean; state: 'up' | 'late' | 'silent'; told: T | null }
+export type NodeResponse<T> = {
+  id: number
+  host: string
+  http: string
+  this: boolean
+  state: 'up' | 'late' | 'silent'
+  told: T | null
+}
 
 /** Fetches a list from every node and returns all items, each with its node. */
 export async function fromAllNodes<T>(endpoint: string): Promise<(T & { node: NodeResponse<T[]> })[]> {

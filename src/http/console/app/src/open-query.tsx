@@ -5,4 +5,8 @@ import { link } from './address'
 export const isRunnable = (q: string) => !q.endsWith('…') && !q.includes('[REDACTED]')
 
 export const OpenQuery = ({ q, db, rp = '' }: { q: string; db: string; rp?: string }) =>
-  isRunnable(q) ? <a class="ghost" href={link({ page: 'explore', db, rp, q })}>Open</a> : null
+  isRunnable(q) ? (
+    <a class="ghost" href={link({ page: 'explore', db, rp, q })}>
+      Open
+    </a>
+  ) : null

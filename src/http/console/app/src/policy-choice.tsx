@@ -13,8 +13,14 @@ function usePolicies(db: string): Policy[] {
   const [loaded, setLoaded] = useState<{ db: string; all: Policy[] }>({ db, all: [] })
   useEffect(() => {
     let isCurrent = true
-    if (databases.value?.includes(db) && hasPrivilege('READ', db)) policies(db).then(all => isCurrent && setLoaded({ db, all }), () => {})
-    return () => { isCurrent = false }
+    if (databases.value?.includes(db) && hasPrivilege('READ', db))
+      policies(db).then(
+        all => isCurrent && setLoaded({ db, all }),
+        () => {},
+      )
+    return () => {
+      isCurrent = false
+    }
   }, [db, databases.value])
   return loaded.db === db ? loaded.all : []
 }
@@ -23,14 +29,25 @@ function usePolicies(db: string): Policy[] {
 export function PolicyPicker({ db, rp, onChange }: { db: string; rp: string; onChange(rp: string): void }) {
   const all = usePolicies(db)
   const defaultName = all.find(policy => policy.isDefault)?.name
-  const others = [...new Set([...all.map(policy => policy.name), rp])].filter(name => name && name !== defaultName)
+  const others = [...new Set([...all.map(policy => policy.name), rp])].filter(
+    name => name && name !== defaultName,
+  )
   if (!others.length) return null
-  return <label class="choice policy"><span class="hidden-text">Retention policy</span>
-    <select title="Retention policy" value={rp === defaultName ? '' : rp} onChange={event => onChange(event.currentTarget.value)}>
-      <option value="">{defaultName ? `${defaultName} (default)` : 'Default policy'}</option>
-      {others.map(name => <option value={name}>{name}</option>)}
-    </select>
-  </label>
+  return (
+    <label class="choice policy">
+      <span class="hidden-text">Retention policy</span>
+      <select
+        title="Retention policy"
+        value={rp === defaultName ? '' : rp}
+        onChange={event => onChange(event.currentTarget.value)}
+      >
+        <option value="">{defaultName ? `${defaultName} (default)` : 'Default policy'}</option>
+        {others.map(name => (
+          <option value={name}>{name}</option>
+        ))}
+      </select>
+    </label>
+  )
 }
 
 /** Links from an empty view to the other retention policies that have data. */
@@ -39,14 +56,32 @@ export function OtherPolicies({ db, rp }: { db: string; rp: string }) {
   const [found, setFound] = useState<string[]>([])
   useEffect(() => {
     setFound([])
-    const others = all.filter(policy => (rp ? policy.name !== rp : !policy.isDefault)).map(policy => policy.name)
+    const others = all
+      .filter(policy => (rp ? policy.name !== rp : !policy.isDefault))
+      .map(policy => policy.name)
     if (!others.length) return
     const controller = new AbortController()
-    const q = others.map(name => `SHOW MEASUREMENTS ON ${quoteIdent(db)}.${quoteIdent(name)} LIMIT 1`).join('; ')
-    query(q, { signal: controller.signal, isReadOnly: true }).then(result => setFound(result.series.map(series => others[series.statement!])), () => {})
+    const q = others
+      .map(name => `SHOW MEASUREMENTS ON ${quoteIdent(db)}.${quoteIdent(name)} LIMIT 1`)
+      .join('; ')
+    query(q, { signal: controller.signal, isReadOnly: true }).then(
+      result => setFound(result.series.map(series => others[series.statement!])),
+      () => {},
+    )
     return () => controller.abort()
   }, [db, rp, JSON.stringify(all)])
   if (!found.length) return null
-  return <p class="notice">Other retention policies have data:
-    {found.map(name => <> <button class="link" onClick={() => navigate({ db, rp: name })}>Show {name}</button></>)}</p>
+  return (
+    <p class="notice">
+      Other retention policies have data:
+      {found.map(name => (
+        <>
+          {' '}
+          <button class="link" onClick={() => navigate({ db, rp: name })}>
+            Show {name}
+          </button>
+        </>
+      ))}
+    </p>
+  )
 }

@@ -42,7 +42,9 @@ export function sortedRows(rows: Row[], at: number, { column, isDescending }: So
     return { row, key: column === 'time' && typeof value === 'string' ? nanoseconds(value) : value }
   })
   const sign = isDescending ? -1 : 1
-  keyed.sort(({ key: a }, { key: b }) => (a === null || b === null ? Number(a === null) - Number(b === null) : sign * compare(a, b)))
+  keyed.sort(({ key: a }, { key: b }) =>
+    a === null || b === null ? Number(a === null) - Number(b === null) : sign * compare(a, b),
+  )
   return keyed.map(({ row }) => row)
 }
 

@@ -34,17 +34,34 @@ async function fetchSchema(db: string, rp: string, search: string): Promise<Sche
   const policy = rp || (await policies(db)).find(({ isDefault }) => isDefault)?.name
   if (!policy) return { measurements: {}, hasMore: false }
   const filter = search ? ` WITH MEASUREMENT =~ ${containsRegex(search)}` : ''
-  const names = await queryColumn(`SHOW MEASUREMENTS ON ${quoteIdent(db)}.${quoteIdent(policy)}${filter} LIMIT ${MEASUREMENTS_MAX + 1}`, db)
+  const names = await queryColumn(
+    `SHOW MEASUREMENTS ON ${quoteIdent(db)}.${quoteIdent(policy)}${filter} LIMIT ${MEASUREMENTS_MAX + 1}`,
+    db,
+  )
   const shown = names.slice(0, MEASUREMENTS_MAX)
-  return { measurements: shown.length ? await describe(db, rp, shown) : {}, hasMore: names.length > shown.length }
+  return {
+    measurements: shown.length ? await describe(db, rp, shown) : {},
+    hasMore: names.length > shown.length,
+  }
 }
 
-export async function describe(db: string, rp: string, names: string[]): Promise<Record<string, Measurement>> {
+export async function describe(
+  db: string,
+  rp: string,
+  names: string[],
+): Promise<Record<string, Measurement>> {
   const from = ' FROM ' + names.map(quoteIdent).join(', ')
-  const [fields, tags] = await Promise.all([query('SHOW FIELD KEYS' + from, { db, rp }), query('SHOW TAG KEYS' + from, { db, rp })])
-  const all: Record<string, Measurement> = Object.fromEntries(names.map(name => [name, { fields: {}, tags: [] }]))
-  for (const series of fields.series) if (all[series.name]) all[series.name].fields = Object.fromEntries(series.values)
-  for (const series of tags.series) if (all[series.name]) all[series.name].tags = series.values.map(row => String(row[0]))
+  const [fields, tags] = await Promise.all([
+    query('SHOW FIELD KEYS' + from, { db, rp }),
+    query('SHOW TAG KEYS' + from, { db, rp }),
+  ])
+  const all: Record<string, Measurement> = Object.fromEntries(
+    names.map(name => [name, { fields: {}, tags: [] }]),
+  )
+  for (const series of fields.series)
+    if (all[series.name]) all[series.name].fields = Object.fromEntries(series.values)
+  for (const series of tags.series)
+    if (all[series.name]) all[series.name].tags = series.values.map(row => String(row[0]))
   return all
 }
 

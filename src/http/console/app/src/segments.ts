@@ -20,7 +20,10 @@ function gapEnds(times: number[]): Set<number> {
   const overall = median(intervals)
   const isGap = (at: number) => {
     if (intervals[at] <= overall * GAP_FACTOR) return false
-    const sides = [intervals.slice(Math.max(0, at - NEIGHBORS), at), intervals.slice(at + 1, at + 1 + NEIGHBORS)]
+    const sides = [
+      intervals.slice(Math.max(0, at - NEIGHBORS), at),
+      intervals.slice(at + 1, at + 1 + NEIGHBORS),
+    ]
     // A single interval, at the edge of the series, may be an outage itself.
     return sides.every(side => side.length < 2 || intervals[at] > median(side) * GAP_FACTOR)
   }

@@ -51,7 +51,11 @@ export async function loadSession() {
 
 export async function loadDatabases() {
   const all = await queryColumn('SHOW DATABASES').catch(() => null)
-  if (all) databases.value = [...all.filter(name => name !== session.value?.monitor), ...all.filter(name => name === session.value?.monitor)]
+  if (all)
+    databases.value = [
+      ...all.filter(name => name !== session.value?.monitor),
+      ...all.filter(name => name === session.value?.monitor),
+    ]
 }
 
 /** Reloads the console at its home URL, so that no cache, result or pending request outlives a session. */
@@ -90,7 +94,10 @@ export function toggleTheme() {
  */
 export function copyToClipboard(text: string, label: string) {
   const done = () => showToast(`${label} copied`)
-  if (navigator.clipboard) return void navigator.clipboard.writeText(text).then(done, () => showToast('The browser denied access to the clipboard.'))
+  if (navigator.clipboard)
+    return void navigator.clipboard
+      .writeText(text)
+      .then(done, () => showToast('The browser denied access to the clipboard.'))
   const area = Object.assign(document.createElement('textarea'), { value: text })
   document.body.append(area)
   area.select()

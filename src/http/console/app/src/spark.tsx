@@ -22,14 +22,29 @@ export function Sparkline({ times, values, color = 'var(--accent)', startsAtMin 
     const y = HEIGHT - 2 - ((value - low) / height) * (HEIGHT - 8)
     return `${x(at)},${y.toFixed(1)}`
   })
-  return <svg class="spark" viewBox={`0 0 ${WIDTH} ${HEIGHT}`} preserveAspectRatio="none" aria-hidden="true">
-    {splitAtGaps(times, values).map(([first, last]) => {
-      // The first point is repeated, so that a segment of one point shows as a dot.
-      const line = [points[first], ...points.slice(first, last + 1)].join(' ')
-      return <>
-        <polygon points={`${x(first)},${HEIGHT} ${line} ${x(last)},${HEIGHT}`} fill={color} opacity=".14" />
-        <polyline points={line} fill="none" stroke={color} stroke-width="1.6" stroke-linecap="round" vector-effect="non-scaling-stroke" />
-      </>
-    })}
-  </svg>
+  return (
+    <svg class="spark" viewBox={`0 0 ${WIDTH} ${HEIGHT}`} preserveAspectRatio="none" aria-hidden="true">
+      {splitAtGaps(times, values).map(([first, last]) => {
+        // The first point is repeated, so that a segment of one point shows as a dot.
+        const line = [points[first], ...points.slice(first, last + 1)].join(' ')
+        return (
+          <>
+            <polygon
+              points={`${x(first)},${HEIGHT} ${line} ${x(last)},${HEIGHT}`}
+              fill={color}
+              opacity=".14"
+            />
+            <polyline
+              points={line}
+              fill="none"
+              stroke={color}
+              stroke-width="1.6"
+              stroke-linecap="round"
+              vector-effect="non-scaling-stroke"
+            />
+          </>
+        )
+      })}
+    </svg>
+  )
 }

@@ -8,7 +8,8 @@ async function start() {
   // Importing through a variable stops the bundler from inlining app.js.
   const name = './app.js'
   const app = await import(name)
-  if (app.build !== expectedBuild || !app.vendorMatches) throw new Error('console assets are from different builds')
+  if (app.build !== expectedBuild || !app.vendorMatches)
+    throw new Error('console assets are from different builds')
   sessionStorage.removeItem(RELOAD_COUNT_KEY)
   app.start()
 }

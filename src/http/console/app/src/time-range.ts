@@ -7,8 +7,13 @@ const UNIT_MONTHS: Record<string, number> = { mo: 1, y: 12 }
 
 /** Accepted spellings of each unit. URLs use the first. */
 const SPELLINGS = [
-  's sec secs second seconds', 'm min mins minute minutes', 'h hr hrs hour hours', 'd day days', 'w week weeks',
-  'mo month months', 'y year years',
+  's sec secs second seconds',
+  'm min mins minute minutes',
+  'h hr hrs hour hours',
+  'd day days',
+  'w week weeks',
+  'mo month months',
+  'y year years',
 ].map(names => names.split(' '))
 
 /** Subtracts calendar months, clamping the day to the end of the target month. */
@@ -25,7 +30,10 @@ export function resolveTime(text: string, now = Date.now()): number {
   if (!/^now(?:-(?:\d+(?:mo|[smhdwy]))+)?$/.test(text)) return Number(text)
   let time = now
   for (const [, count, unit] of text.matchAll(/(\d+)([a-z]+)/g))
-    time = unit in UNIT_MS ? time - Number(count) * UNIT_MS[unit] : monthsBefore(time, Number(count) * UNIT_MONTHS[unit])
+    time =
+      unit in UNIT_MS
+        ? time - Number(count) * UNIT_MS[unit]
+        : monthsBefore(time, Number(count) * UNIT_MONTHS[unit])
   return time
 }
 
@@ -58,17 +66,24 @@ function parseTime(text: string, isUtc: boolean): string | null {
  * Parses a typed range: `90m`, `last 3 months`, `2026-12-01 to 2026-12-03 12:00`. A time without an offset is
  * in UTC or in the browser's zone, depending on `isUtc`. Returns null for an invalid or empty range.
  */
-export function parseRange(text: string, isUtc: boolean, now = Date.now()): { from: string; to: string } | null {
+export function parseRange(
+  text: string,
+  isUtc: boolean,
+  now = Date.now(),
+): { from: string; to: string } | null {
   const [start, end = 'now', ...more] = text.trim().split(/\s+(?:to|until|–|-(?=\s+(?:\d{4}-|now)))\s+/i)
   const from = (end === 'now' && parseDuration(start.replace(/^last\s*/i, ''))) || parseTime(start, isUtc)
   const to = parseTime(end, isUtc)
   return from && to && !more.length && resolveTime(from, now) < resolveTime(to, now) ? { from, to } : null
 }
 
-const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14_400, 21_600, 43_200, 86_400, 604_800]
+const STEPS = [
+  1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14_400, 21_600, 43_200, 86_400, 604_800,
+]
 
 /** Returns the shortest window, in seconds, that covers a range of `ms` with at most `points` windows. */
-export const stepFor = (ms: number, points: number) => STEPS.find(step => step * 1000 * points >= ms) ?? 2_592_000
+export const stepFor = (ms: number, points: number) =>
+  STEPS.find(step => step * 1000 * points >= ms) ?? 2_592_000
 
 /** Rows that cover a smaller fraction of the query's range would be unreadable, as with `WHERE time > 0`. */
 const COVERAGE_MIN = 0.02
@@ -76,9 +91,14 @@ const SINGLE_TIME_MARGIN_MS = 30_000
 
 /**
  * Returns the range of a chart's time axis: the query's bounds, widened to include every row. The time
- * picker's bounds always apply. Bounds written in the query are dropped if the rows cover very little of them.
+ * picker's bounds always apply. Bounds in the query are ignored if the rows cover very little of them.
  */
-export function axisRange(bounds: { from: number | null; to: number | null }, rows: Range, usesPicker: boolean, now: number): Range {
+export function axisRange(
+  bounds: { from: number | null; to: number | null },
+  rows: Range,
+  usesPicker: boolean,
+  now: number,
+): Range {
   const [first, last] = rows
   const from = Math.min(bounds.from ?? first, first)
   const to = Math.max(bounds.to ?? (bounds.from === null ? last : now), last)

@@ -1,14 +1,25 @@
 // Rewrites Grafana's query variables to the bound parameters that the console sends with every query.
 
 const GRAFANA = new Map([
-  ['timeFilter', 'time >= $from AND time < $to'], ['__interval', '$step'], ['interval', '$step'], ['__interval_ms', '$step_ms'],
+  ['timeFilter', 'time >= $from AND time < $to'],
+  ['__interval', '$step'],
+  ['interval', '$step'],
+  ['__interval_ms', '$step_ms'],
 ])
 
 /** Matches a variable, or else a comment, string, quoted name or regex, in which `$` has no such meaning. */
-const TOKEN = new RegExp([
-  /\$(\w+)|\$\{(\w+)\}/, /--.*|\/\*[^]*?\*\//, /'(?:\\.|[^'\\])*'/, /"(?:\\.|[^"\\])*"/,
-  /(?:[=!]~|\b(?:select|from|by)|[,(.])\s*\/(?!\*)(?:\\.|[^/\\\n])*\//,
-].map(part => part.source).join('|'), 'gi')
+const TOKEN = new RegExp(
+  [
+    /\$(\w+)|\$\{(\w+)\}/,
+    /--.*|\/\*[^]*?\*\//,
+    /'(?:\\.|[^'\\])*'/,
+    /"(?:\\.|[^"\\])*"/,
+    /(?:[=!]~|\b(?:select|from|by)|[,(.])\s*\/(?!\*)(?:\\.|[^/\\\n])*\//,
+  ]
+    .map(part => part.source)
+    .join('|'),
+  'gi',
+)
 
 export type Expanded = {
   /** The InfluxQL to send. */
@@ -25,25 +36,43 @@ export function expand(q: string): Expanded {
   /** For each replacement, its offset in the expanded text and the lengths before and after. */
   const edits: { at: number; before: number; after: number }[] = []
   let growth = 0
-  const text = q.replace(TOKEN, (token, plain: string | undefined, braced: string | undefined, at: number) => {
-    const name = plain ?? braced
-    if (!name) return token
-    const replacement = GRAFANA.get(name) ?? token
-    for (const [parameter] of replacement.matchAll(/\$\w+/g)) used.add(parameter)
-    edits.push({ at: at + growth, before: token.length, after: replacement.length })
-    growth += replacement.length - token.length
-    return replacement
-  })
+  const text = q.replace(
+    TOKEN,
+    (token, plain: string | undefined, braced: string | undefined, at: number) => {
+      const name = plain ?? braced
+      if (!name) return token
+      const replacement = GRAFANA.get(name) ?? token
+      for (const [parameter] of replacement.matchAll(/\$\w+/g)) used.add(parameter)
+      edits.push({ at: at + growth, before: token.length, after: replacement.length })
+      growth += replacement.length - token.length
+      return replacement
+    },
+  )
 
-  const relocate = (error: string) => error.replace(/at line (\d+), char (\d+)$/, (_, line: string, char: string) => {
-    // The server counts from the first character that is not white space.
-    const linesBefore = text.trimStart().split('\n').slice(0, Number(line) - 1)
-    const offset = text.length - text.trimStart().length + linesBefore.reduce((sum, previous) => sum + previous.length + 1, 0) + Number(char) - 1
-    const shift = edits.reduce((sum, { at, before, after }) =>
-      sum + (offset >= at + after ? after - before : Math.max(0, offset - at)), 0)
-    const lines = q.padEnd(offset - shift).slice(0, offset - shift).split('\n')
-    return `at line ${lines.length}, char ${lines.at(-1)!.length + 1}`
-  })
+  const relocate = (error: string) =>
+    error.replace(/at line (\d+), char (\d+)$/, (_, line: string, char: string) => {
+      // The server counts from the first character that is not white space.
+      const linesBefore = text
+        .trimStart()
+        .split('\n')
+        .slice(0, Number(line) - 1)
+      const offset =
+        text.length -
+        text.trimStart().length +
+        linesBefore.reduce((sum, previous) => sum + previous.length + 1, 0) +
+        Number(char) -
+        1
+      const shift = edits.reduce(
+        (sum, { at, before, after }) =>
+          sum + (offset >= at + after ? after - before : Math.max(0, offset - at)),
+        0,
+      )
+      const lines = q
+        .padEnd(offset - shift)
+        .slice(0, offset - shift)
+        .split('\n')
+      return `at line ${lines.length}, char ${lines.at(-1)!.length + 1}`
+    })
   return { text, usesPicker: used.has('$from') || used.has('$to'), usesStep: used.has('$step'), relocate }
 }
 
@@ -55,5 +84,8 @@ export const hasSecretInComment = (q: string) =>
 
 /** Returns the bound parameters for a range in ms and a window in seconds. `from` is aligned to a window. */
 export const parametersFor = (from: number, to: number, step: number) => ({
-  from: Math.floor(from / (step * 1000)) * step * 1e9, to: Math.round(to) * 1e6, step: { duration: `${step}s` }, step_ms: step * 1000,
+  from: Math.floor(from / (step * 1000)) * step * 1e9,
+  to: Math.round(to) * 1e6,
+  step: { duration: `${step}s` },
+  step_ms: step * 1000,
 })

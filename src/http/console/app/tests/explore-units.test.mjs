@@ -6,14 +6,24 @@ import { load } from './load.mjs'
 // Use a time zone other than UTC, wherever the tests run.
 process.env.TZ = 'Asia/Tokyo'
 
-const [{ axisRange, resolveTime, parseRange }, { splitAtGaps }, { expand }, { toJson, sortedRows }, history, { isRunnable }] =
-  await Promise.all(['time-range', 'segments', 'variables', 'rows', 'history', 'open-query'].map(load))
+const [
+  { axisRange, resolveTime, parseRange },
+  { splitAtGaps },
+  { expand },
+  { toJson, sortedRows },
+  history,
+  { isRunnable },
+] = await Promise.all(['time-range', 'segments', 'variables', 'rows', 'history', 'open-query'].map(load))
 
 const NOW = Date.parse('2026-05-31T12:00Z')
 
 function checkRange(text, isUtc, from, to = '2026-05-31T12:00Z') {
   const range = parseRange(text, isUtc, NOW)
-  assert.deepEqual(range && [resolveTime(range.from, NOW), resolveTime(range.to, NOW)], [Date.parse(from), Date.parse(to)], text)
+  assert.deepEqual(
+    range && [resolveTime(range.from, NOW), resolveTime(range.to, NOW)],
+    [Date.parse(from), Date.parse(to)],
+    text,
+  )
 }
 
 test('durations with several units are parsed', () => {
@@ -35,9 +45,24 @@ test('times without an offset follow the UTC setting', () => {
 
 test('an ambiguous, invalid or empty range is rejected', () => {
   for (const text of [
-    '', 'soon', '5', '3M', '500ms', '2 moons', '1.5h', '1h30', '0m', '999999y', '05/01/2026', '2026-02-30', '2026-13-01', '2026-05-01 25:00',
-    '2026-05-03 to 2026-05-01', '2026-05-01 to 2026-05-02 to 2026-05-03',
-  ]) assert.equal(parseRange(text, true, NOW), null, text)
+    '',
+    'soon',
+    '5',
+    '3M',
+    '500ms',
+    '2 moons',
+    '1.5h',
+    '1h30',
+    '0m',
+    '999999y',
+    '05/01/2026',
+    '2026-02-30',
+    '2026-13-01',
+    '2026-05-01 25:00',
+    '2026-05-03 to 2026-05-01',
+    '2026-05-01 to 2026-05-02 to 2026-05-03',
+  ])
+    assert.equal(parseRange(text, true, NOW), null, text)
 })
 
 test('the time axis follows the query and includes every row', () => {
@@ -54,24 +79,61 @@ test('the time axis follows the query and includes every row', () => {
 
 test('a series is split at outages and nulls, but not at jitter', () => {
   const check = (times, expected, values = times) =>
-    assert.deepEqual(splitAtGaps(times, values).map(segment => segment.map(at => times[at])), expected)
+    assert.deepEqual(
+      splitAtGaps(times, values).map(segment => segment.map(at => times[at])),
+      expected,
+    )
   check([], [])
-  check([0, 1, 2, 27, 28, 29], [[0, 2], [27, 29]])
-  check([0, 1, 2, 3, 4, 30, 60], [[0, 4], [30, 30], [60, 60]])
-  check([0, 0, 0, 1, 1, 1, 2, 2, 2, 27, 27], [[0, 2], [27, 27]])
+  check(
+    [0, 1, 2, 27, 28, 29],
+    [
+      [0, 2],
+      [27, 29],
+    ],
+  )
+  check(
+    [0, 1, 2, 3, 4, 30, 60],
+    [
+      [0, 4],
+      [30, 30],
+      [60, 60],
+    ],
+  )
+  check(
+    [0, 0, 0, 1, 1, 1, 2, 2, 2, 27, 27],
+    [
+      [0, 2],
+      [27, 27],
+    ],
+  )
   check([0, 10, 21, 30, 50, 60], [[0, 60]])
   check([0, 1, 2, 3, 4, 5, 6, 7, 8, 18, 28, 38, 48, 58], [[0, 58]])
-  check([0, 1, 2, 3], [[0, 0], [2, 3]], [5, null, 5, 5])
+  check(
+    [0, 1, 2, 3],
+    [
+      [0, 0],
+      [2, 3],
+    ],
+    [5, null, 5, 5],
+  )
   check([0, 1, 2, 3, 4], [[0, 4]], [5, undefined, 5, undefined, 5])
 })
 
 test('Grafana variables are expanded only where they are variables', () => {
-  const { text, usesPicker, usesStep } = expand('SELECT a / $__interval_ms / 2 FROM m WHERE ${timeFilter} GROUP BY time($__interval)')
+  const { text, usesPicker, usesStep } = expand(
+    'SELECT a / $__interval_ms / 2 FROM m WHERE ${timeFilter} GROUP BY time($__interval)',
+  )
   assert.equal(text, 'SELECT a / $step_ms / 2 FROM m WHERE time >= $from AND time < $to GROUP BY time($step)')
   assert.ok(usesPicker && usesStep)
   const quoted = `SELECT "$interval" FROM m /* $to */ WHERE a = '$timeFilter' AND b =~ /$interval/ AND c = $timeFilters -- $step`
-  assert.deepEqual([expand(quoted).text, expand(quoted).usesPicker, expand(quoted).usesStep], [quoted, false, false])
-  assert.equal(expand(`WHERE a =~ /it's/ AND $interval AND b = ''`).text, `WHERE a =~ /it's/ AND $step AND b = ''`)
+  assert.deepEqual(
+    [expand(quoted).text, expand(quoted).usesPicker, expand(quoted).usesStep],
+    [quoted, false, false],
+  )
+  assert.equal(
+    expand(`WHERE a =~ /it's/ AND $interval AND b = ''`).text,
+    `WHERE a =~ /it's/ AND $step AND b = ''`,
+  )
 })
 
 test('an error position refers to the text before expansion', () => {
@@ -82,17 +144,38 @@ test('an error position refers to the text before expansion', () => {
 })
 
 test('rows sort by value, with nulls last', () => {
-  const sorted = (column, isDescending, values) => sortedRows(values.map(value => [value]), 0, { column, isDescending }).flat()
+  const sorted = (column, isDescending, values) =>
+    sortedRows(
+      values.map(value => [value]),
+      0,
+      { column, isDescending },
+    ).flat()
   assert.deepEqual(sorted('v', false, [10, null, 2n ** 60n, 9, -1]), [-1, 9, 10, 2n ** 60n, null])
   assert.deepEqual(sorted('v', true, [9, null, 10]), [10, 9, null])
   assert.deepEqual(sorted('host', false, ['h10', 'h9']), ['h9', 'h10'])
-  const times = ['2026-01-01T01:00:00+02:00', '2026-01-01T00:00:00Z', '2026-01-01T00:00:00.000000011Z', '2026-01-01T00:00:00.1Z']
+  const times = [
+    '2026-01-01T01:00:00+02:00',
+    '2026-01-01T00:00:00Z',
+    '2026-01-01T00:00:00.000000011Z',
+    '2026-01-01T00:00:00.1Z',
+  ]
   assert.deepEqual(sorted('time', false, times.toReversed()), times)
 })
 
 test('the JSON view is valid, exact and bounded', () => {
-  const first = { name: 'm', tags: { host: 'a"' }, columns: ['time', 'v'], values: [[1, 'x'], [2, null]] }
-  const series = [{ statement: 0, ...first }, { statement: 1, columns: ['v'], values: [[9007199254740993n], [5]] }]
+  const first = {
+    name: 'm',
+    tags: { host: 'a"' },
+    columns: ['time', 'v'],
+    values: [
+      [1, 'x'],
+      [2, null],
+    ],
+  }
+  const series = [
+    { statement: 0, ...first },
+    { statement: 1, columns: ['v'], values: [[9007199254740993n], [5]] },
+  ]
   assert.deepEqual(JSON.parse(toJson(series, 2)), { results: [{ statement_id: 0, series: [first] }] })
   assert.match(toJson(series, 3), /\[9007199254740993\]\n/)
   assert.equal(JSON.parse(toJson(series, 3)).results[1].series[0].values.length, 1)
@@ -113,5 +196,9 @@ test('query history is visible only to its owner', () => {
 })
 
 test('a truncated or redacted statement cannot be opened', () => {
-  assert.deepEqual(['SELECT v FROM m', 'SELECT v FR…', 'SET PASSWORD FOR u = [REDACTED]'].map(isRunnable), [true, false, false])
+  assert.deepEqual(['SELECT v FROM m', 'SELECT v FR…', 'SET PASSWORD FOR u = [REDACTED]'].map(isRunnable), [
+    true,
+    false,
+    false,
+  ])
 })

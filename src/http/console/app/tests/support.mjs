@@ -39,12 +39,23 @@ export async function startServer(http = '', environment = {}, port) {
     server.process = spawn(BINARY, ['run', '-config', inDir('config')], {
       stdio: ['ignore', log, log],
       env: {
-        ...process.env, TIDEMARK_META_DIR: inDir('meta'), TIDEMARK_DATA_DIR: inDir('data'), TIDEMARK_DATA_WAL_DIR: inDir('wal'),
-        TIDEMARK_BIND_ADDRESS: '127.0.0.1:0', TIDEMARK_HTTP_BIND_ADDRESS: `127.0.0.1:${port}`, TIDEMARK_ENGINE_MEMORY: '512m', ...environment,
+        ...process.env,
+        TIDEMARK_META_DIR: inDir('meta'),
+        TIDEMARK_DATA_DIR: inDir('data'),
+        TIDEMARK_DATA_WAL_DIR: inDir('wal'),
+        TIDEMARK_BIND_ADDRESS: '127.0.0.1:0',
+        TIDEMARK_HTTP_BIND_ADDRESS: `127.0.0.1:${port}`,
+        TIDEMARK_ENGINE_MEMORY: '512m',
+        ...environment,
       },
     })
     const deadline = Date.now() + STARTUP_TIMEOUT_MS
-    while (!(await fetch(server.url + 'ready').then(response => response.ok, () => false))) {
+    while (
+      !(await fetch(server.url + 'ready').then(
+        response => response.ok,
+        () => false,
+      ))
+    ) {
       const exited = server.process.exitCode !== null || Date.now() > deadline
       if (exited) throw new Error('the server failed to start:\n' + readFileSync(inDir('log'), 'utf8'))
       await new Promise(resolve => setTimeout(resolve, 50))
@@ -60,7 +71,11 @@ export async function startServer(http = '', environment = {}, port) {
     rmSync(dir, { recursive: true, force: true })
   }
   server.query = async (q, parameters = {}, headers = {}) => {
-    const response = await fetch(server.url + 'query', { method: 'POST', headers, body: new URLSearchParams({ q, ...parameters }) })
+    const response = await fetch(server.url + 'query', {
+      method: 'POST',
+      headers,
+      body: new URLSearchParams({ q, ...parameters }),
+    })
     const body = await response.json()
     const error = body.error ?? body.results?.find(result => result.error)?.error
     if (error) throw new Error(`${q}: ${error}`)
@@ -82,22 +97,34 @@ const problems = []
 export async function openPage(options = {}) {
   browser ??= await chromium.launch({
     executablePath: CHROMIUM,
-    args: ['--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'],
+    args: [
+      '--disable-gpu',
+      '--disable-quic',
+      '--no-first-run',
+      '--disable-background-networking',
+      '--disable-component-update',
+      '--disable-sync',
+    ],
   })
   const context = await browser.newContext({ viewport: { width: 1360, height: 900 }, ...options })
-  if (DIST) await context.route(/\/ui\/[a-z.]*$/, async route => {
-    const response = await route.fetch()
-    const { 'content-encoding': _, 'content-length': __, ...headers } = response.headers()
-    const name = path.basename(new URL(route.request().url()).pathname.replace(/\/ui\/$/, '/index.html'))
-    await route.fulfill({ status: 200, headers, body: readFileSync(path.join(DIST, name)) })
-  })
+  if (DIST)
+    await context.route(/\/ui\/[a-z.]*$/, async route => {
+      const response = await route.fetch()
+      const { 'content-encoding': _, 'content-length': __, ...headers } = response.headers()
+      const name = path.basename(new URL(route.request().url()).pathname.replace(/\/ui\/$/, '/index.html'))
+      await route.fulfill({ status: 200, headers, body: readFileSync(path.join(DIST, name)) })
+    })
   const page = await context.newPage()
   page.setDefaultTimeout(60_000)
   page.on('pageerror', error => problems.push(`${page.url()}: ${error.stack ?? error}`))
-  page.on('console', message => /Content Security Policy/i.test(message.text()) && problems.push(message.text()))
+  page.on(
+    'console',
+    message => /Content Security Policy/i.test(message.text()) && problems.push(message.text()),
+  )
   page.on('request', request => {
     const { protocol, hostname } = new URL(request.url())
-    if (protocol.startsWith('http') && hostname !== '127.0.0.1') problems.push(`unexpected request to ${request.url()}`)
+    if (protocol.startsWith('http') && hostname !== '127.0.0.1')
+      problems.push(`unexpected request to ${request.url()}`)
   })
   return page
 }
@@ -122,7 +149,9 @@ export async function accessibilityProblems(page, name, rules = WCAG) {
   // Inject axe through the debugger, because the Content Security Policy blocks script tags.
   await page.evaluate(AXE)
   const found = await page.evaluate(runOnly => axe.run({ runOnly }), rules)
-  return found.violations.map(rule => `${name}: ${rule.id} ×${rule.nodes.length}: ${rule.nodes[0].html.slice(0, 160)}`)
+  return found.violations.map(
+    rule => `${name}: ${rule.id} ×${rule.nodes.length}: ${rule.nodes[0].html.slice(0, 160)}`,
+  )
 }
 
 /** Wraps a test so that it saves a screenshot when it fails. */
@@ -131,7 +160,9 @@ export const screenshotOnFailure = (page, test) => async () => {
     await test()
   } catch (error) {
     const file = path.join(os.tmpdir(), `tidemark-console-failed-${Date.now()}.png`)
-    await page().screenshot({ path: file }).catch(() => {})
+    await page()
+      .screenshot({ path: file })
+      .catch(() => {})
     error.message += `\nscreenshot: ${file}`
     throw error
   }

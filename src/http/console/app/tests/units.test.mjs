@@ -3,11 +3,23 @@ import assert from 'node:assert/strict'
 import { test } from 'node:test'
 import { load } from './load.mjs'
 
-const [address, api, format, lineProtocol, imports, timeRange] =
-  await Promise.all(['address', 'api', 'format', 'line-protocol', 'import', 'time-range'].map(load))
+const [address, api, format, lineProtocol, imports, timeRange] = await Promise.all(
+  ['address', 'api', 'format', 'line-protocol', 'import', 'time-range'].map(load),
+)
 
 test('a route round-trips through the URL and omits defaults', () => {
-  const route = { page: 'explore', db: 'a&b', rp: 'week', refresh: '5s', q: 'SELECT "x"\nFROM m # 1', from: 'now-6h', to: 'now', view: 'table', node: '', find: '' }
+  const route = {
+    page: 'explore',
+    db: 'a&b',
+    rp: 'week',
+    refresh: '5s',
+    q: 'SELECT "x"\nFROM m # 1',
+    from: 'now-6h',
+    to: 'now',
+    view: 'table',
+    node: '',
+    find: '',
+  }
   const text = address.serialize(route)
   assert.deepEqual(address.parse(text), route)
   assert.equal(address.serialize(address.parse('#health')), '#health')
@@ -28,16 +40,41 @@ test('the interval is the smallest that fits the chart', () => {
 
 test('large integers are parsed without losing precision', () => {
   const read = api.parseExact
-  assert.deepEqual(read('[[1,9007199254740993,-9007199254740993,9007199254740992]]'), [[1, 9007199254740993n, -9007199254740993n, 9007199254740992n]])
-  assert.deepEqual(read('["9007199254740993 in a text",12345678901234567]'), ['9007199254740993 in a text', 12345678901234567n])
+  assert.deepEqual(read('[[1,9007199254740993,-9007199254740993,9007199254740992]]'), [
+    [1, 9007199254740993n, -9007199254740993n, 9007199254740992n],
+  ])
+  assert.deepEqual(read('["9007199254740993 in a text",12345678901234567]'), [
+    '9007199254740993 in a text',
+    12345678901234567n,
+  ])
   assert.deepEqual(read('[1e300,1234567890123456.5]'), [1e300, 1234567890123456.5])
 })
 
 test('chunks merge within a statement but not across statements', () => {
-  const chunk = (statement_id, host, values) => JSON.stringify({ results: [{ statement_id, series: [{ name: 'm', tags: { host }, columns: ['time', 'v'], values }] }] })
+  const chunk = (statement_id, host, values) =>
+    JSON.stringify({
+      results: [{ statement_id, series: [{ name: 'm', tags: { host }, columns: ['time', 'v'], values }] }],
+    })
   const result = new api.ResultBuilder()
-  for (const line of [chunk(0, 'a', [[1, 1]]), chunk(0, 'a', [[2, 2]]), chunk(0, 'b', [[1, 3]]), chunk(1, 'b', [[1, 4]]), '']) result.addChunk(line)
-  assert.deepEqual(result.series.map(series => series.values), [[[1, 1], [2, 2]], [[1, 3]], [[1, 4]]])
+  for (const line of [
+    chunk(0, 'a', [[1, 1]]),
+    chunk(0, 'a', [[2, 2]]),
+    chunk(0, 'b', [[1, 3]]),
+    chunk(1, 'b', [[1, 4]]),
+    '',
+  ])
+    result.addChunk(line)
+  assert.deepEqual(
+    result.series.map(series => series.values),
+    [
+      [
+        [1, 1],
+        [2, 2],
+      ],
+      [[1, 3]],
+      [[1, 4]],
+    ],
+  )
   assert.equal(result.rows, 4)
   assert.throws(() => result.addChunk('{"results":[{"statement_id":0,"error":"no"}]}'), /no/)
 })
@@ -48,17 +85,38 @@ test('identifiers and strings are quoted', () => {
 })
 
 test('numbers, durations and sizes are formatted compactly', () => {
-  assert.deepEqual([0, 0.1234, 12.34, 1234.5, 29_900, 4.5e9, null].map(format.formatNumber), ['0', '0.123', '12.3', '1234.5', '29.9 k', '4.50 G', '–'])
-  assert.deepEqual([0.5, 4.6, 120, 90_000, 7_200_000, 40 * 864e5].map(format.formatDuration), ['500 µs', '4.6 ms', '120 ms', '2 min', '2 h', '40 days'])
+  assert.deepEqual([0, 0.1234, 12.34, 1234.5, 29_900, 4.5e9, null].map(format.formatNumber), [
+    '0',
+    '0.123',
+    '12.3',
+    '1234.5',
+    '29.9 k',
+    '4.50 G',
+    '–',
+  ])
+  assert.deepEqual([0.5, 4.6, 120, 90_000, 7_200_000, 40 * 864e5].map(format.formatDuration), [
+    '500 µs',
+    '4.6 ms',
+    '120 ms',
+    '2 min',
+    '2 h',
+    '40 days',
+  ])
   assert.equal(format.formatBytes(1536), '1.5 KiB')
   assert.deepEqual(['168h0m0s', '1m1s', '250ms'].map(format.durationMs), [168 * 36e5, 61_000, 250])
 })
 
 test('invalid lines are reported with their reasons', () => {
   const reasons = text => lineProtocol.invalidLines(text).map(({ line, reason }) => [line, reason])
-  assert.deepEqual(reasons('# a comment\nm,a\\ b=c\\,d v=1,w=2i,t="x, y=z",b=t 1\n\nm v=-1.5e3\nm v="two\nlines" 5'), [])
+  assert.deepEqual(
+    reasons('# a comment\nm,a\\ b=c\\,d v=1,w=2i,t="x, y=z",b=t 1\n\nm v=-1.5e3\nm v="two\nlines" 5'),
+    [],
+  )
   const invalid = reasons('m\n,a=b v=1\nm,a= v=1\nm v\nm v=x\nm v=1 now\nm v=1 1 2')
-  assert.deepEqual(invalid.map(([line]) => line), [1, 2, 3, 4, 5, 6, 7])
+  assert.deepEqual(
+    invalid.map(([line]) => line),
+    [1, 2, 3, 4, 5, 6, 7],
+  )
   assert.match(invalid[4][1], /invalid field value "x"/)
 })
 
@@ -70,8 +128,13 @@ test('a line without a timestamp gets its time of receipt', () => {
 
 test('export directives set the target database and policy', () => {
   const parser = new imports.ExportParser({ db: 'other', policy: '' })
-  const first = parser.read('# DDL\nCREATE DATABASE a\n# DML\n# CONTEXT-DATABASE: a\n# CONTEXT-RETENTION-POLICY:week\nm v=1\n# CONTEXT-DATABASE:b\nm v=2')
+  const first = parser.read(
+    '# DDL\nCREATE DATABASE a\n# DML\n# CONTEXT-DATABASE: a\n# CONTEXT-RETENTION-POLICY:week\nm v=1\n# CONTEXT-DATABASE:b\nm v=2',
+  )
   assert.deepEqual(parser.statements, ['CREATE DATABASE a'])
-  assert.deepEqual(first, [{ db: 'a', policy: 'week', lines: 'm v=1' }, { db: 'b', policy: '', lines: 'm v=2' }])
+  assert.deepEqual(first, [
+    { db: 'a', policy: 'week', lines: 'm v=1' },
+    { db: 'b', policy: '', lines: 'm v=2' },
+  ])
   assert.deepEqual(parser.read('m v=3'), [{ db: 'b', policy: '', lines: 'm v=3' }])
 })

@@ -2,7 +2,16 @@
 // range.
 import { useEffect, useRef, useState } from 'preact/hooks'
 import { navigate, link, route } from '../address'
-import { type QueryResult, type Parsed, quoteIdent, queryBody, parseQuery, query, responseError, send } from '../api'
+import {
+  type QueryResult,
+  type Parsed,
+  quoteIdent,
+  queryBody,
+  parseQuery,
+  query,
+  responseError,
+  send,
+} from '../api'
 import { DatabasePicker, TimeRangePicker, selectedDatabase, refreshMs } from '../controls'
 import { askConfirmation } from '../dialog'
 import { Editor } from '../editor'
@@ -27,8 +36,17 @@ const DELETES_POINTS = /\b(?:delete|drop\s+(?:series|measurement))\b/i
 
 /** A query result and the parameters that produced it. */
 export type QueryRun = {
-  result: QueryResult; q: string; expanded: Expanded; parsed: Parsed; db: string; rp: string; params: object
-  from: number; to: number; step: number; at: number
+  result: QueryResult
+  q: string
+  expanded: Expanded
+  parsed: Parsed
+  db: string
+  rp: string
+  params: object
+  from: number
+  to: number
+  step: number
+  at: number
 }
 
 /**
@@ -53,7 +71,7 @@ export function Explore() {
   const [plan, setPlan] = useState('')
   const [isTreeOpen, setTreeOpen] = useState(false)
   const container = useRef<HTMLDivElement>(null)
-  /** Cancels the request in flight, if there is one. */
+  /** The controller of the request in flight, if any. */
   const inFlight = useRef<AbortController | undefined>(undefined)
   /** The query that the user submitted and that has not run yet. It distinguishes Run from opening a link. */
   const submittedQuery = useRef<string | null>(null)
@@ -73,14 +91,22 @@ export function Explore() {
   const range = () => {
     const now = Date.now()
     const [start, end] = [resolveTime(from, now), resolveTime(to, now)]
-    const step = stepFor(end - start, Math.min(POINTS_MAX, (container.current?.clientWidth ?? 900) / POINT_PX))
+    const step = stepFor(
+      end - start,
+      Math.min(POINTS_MAX, (container.current?.clientWidth ?? 900) / POINT_PX),
+    )
     return { start, end, step, now, params: parametersFor(start, end, step) }
   }
 
-  const fail = (q: string, error: unknown) => setFailure({ q, message: expand(q).relocate((error as Error).message) })
+  const fail = (q: string, error: unknown) =>
+    setFailure({ q, message: expand(q).relocate((error as Error).message) })
 
   /** Cancels the request in flight, runs `work`, and shows any error. A refresh shows no progress. */
-  async function request<T>(q: string, trigger: Trigger, work: (signal: AbortSignal) => Promise<T>): Promise<T | undefined> {
+  async function request<T>(
+    q: string,
+    trigger: Trigger,
+    work: (signal: AbortSignal) => Promise<T>,
+  ): Promise<T | undefined> {
     inFlight.current?.abort()
     const controller = (inFlight.current = new AbortController())
     if (trigger !== 'refresh') setRows(0)
@@ -96,38 +122,46 @@ export function Explore() {
     }
   }
 
-  const execute = (q: string, trigger: Trigger) => request(q, trigger, async signal => {
-    if (trigger !== 'refresh') setPlan('')
-    const { start, end, step, now, params } = range()
-    const expanded = expand(q)
-    const parsed = q.trim() ? await parseQuery(expanded.text, params, signal) : null
-    const isBlocked = parsed?.effect !== 'read' && trigger !== 'run'
-    // A failed statement leaves the previous result on the page. Refreshing that result must not clear the
-    // error.
-    if (isBlocked && trigger === 'refresh') return
-    setBlockedQuery(isBlocked ? q : '')
-    if (!parsed || isBlocked) {
-      setLastRun(null)
-      return setFailure(null)
-    }
-    const result = await query(expanded.text, {
-      db, rp, params, signal, isReadOnly: parsed.effect === 'read', hasExactTimes: !/\btime\s*\(/i.test(q),
-      onRows: trigger === 'refresh' ? undefined : setRows,
+  const execute = (q: string, trigger: Trigger) =>
+    request(q, trigger, async signal => {
+      if (trigger !== 'refresh') setPlan('')
+      const { start, end, step, now, params } = range()
+      const expanded = expand(q)
+      const parsed = q.trim() ? await parseQuery(expanded.text, params, signal) : null
+      const isBlocked = parsed?.effect !== 'read' && trigger !== 'run'
+      // A failed statement leaves the previous result on the page. Refreshing that result must not clear the
+      // error.
+      if (isBlocked && trigger === 'refresh') return
+      setBlockedQuery(isBlocked ? q : '')
+      if (!parsed || isBlocked) {
+        setLastRun(null)
+        return setFailure(null)
+      }
+      const result = await query(expanded.text, {
+        db,
+        rp,
+        params,
+        signal,
+        isReadOnly: parsed.effect === 'read',
+        hasExactTimes: !/\btime\s*\(/i.test(q),
+        onRows: trigger === 'refresh' ? undefined : setRows,
+      })
+      setLastRun({ result, q, expanded, parsed, db, rp, params, from: start, to: end, step, at: now })
+      // A refresh keeps the error of a query that is still being edited.
+      setFailure(old => (trigger === 'refresh' && old?.q !== q ? old : null))
+      if (parsed.effect !== 'read') {
+        clearSchemaCache()
+        await loadDatabases()
+      }
     })
-    setLastRun({ result, q, expanded, parsed, db, rp, params, from: start, to: end, step, at: now })
-    // A refresh keeps the error of a query that is still being edited.
-    setFailure(old => (trigger === 'refresh' && old?.q !== q ? old : null))
-    if (parsed.effect !== 'read') {
-      clearSchemaCache()
-      await loadDatabases()
-    }
-  })
 
   async function run(q = text) {
     // Keep a query that does not parse out of the URL and the history, because it may contain a password.
     const parsed = await request(q, 'run', signal => parseQuery(expand(q).text, range().params, signal))
     if (!parsed) return
-    const title = 'Run destructive statement?' + (DELETES_POINTS.test(q) ? ` It deletes points from every retention policy of ${db}.` : '')
+    const title =
+      'Run destructive statement?' +
+      (DELETES_POINTS.test(q) ? ` It deletes points from every retention policy of ${db}.` : '')
     if (parsed.effect === 'destructive' && !(await askConfirmation(title, q))) return
     const hasSecret = parsed.hasSecret || hasSecretInComment(q)
     if (q.trim() && !hasSecret) addToHistory({ q, db, rp })
@@ -146,7 +180,10 @@ export function Explore() {
       if (!search) fullyLoadedScope.current = found.hasMore ? '' : scope
       setLoadedSchema(found)
     }
-    const timer = setTimeout(() => schema(db, rp, search).then(show, () => show(NO_SCHEMA)), search ? SEARCH_DEBOUNCE_MS : 0)
+    const timer = setTimeout(
+      () => schema(db, rp, search).then(show, () => show(NO_SCHEMA)),
+      search ? SEARCH_DEBOUNCE_MS : 0,
+    )
     return () => {
       isCurrent = false
       clearTimeout(timer)
@@ -169,7 +206,14 @@ export function Explore() {
   useEffect(() => {
     if (!interval) return
     // A tick is skipped while a request is in flight, so slow queries do not pile up.
-    const timer = setInterval(() => document.hidden || inFlight.current || submittedQuery.current !== null || execute(refreshed, 'refresh'), interval)
+    const timer = setInterval(
+      () =>
+        document.hidden ||
+        inFlight.current ||
+        submittedQuery.current !== null ||
+        execute(refreshed, 'refresh'),
+      interval,
+    )
     return () => clearInterval(timer)
   }, [interval, refreshed, from, to, db, rp])
 
@@ -178,7 +222,8 @@ export function Explore() {
     setTreeOpen(false)
     run(q)
   }
-  const plotField = (measurement: string, field: string) => loadAndRun(chartQuery(measurement, field, loadedSchema.measurements[measurement]?.fields[field]))
+  const plotField = (measurement: string, field: string) =>
+    loadAndRun(chartQuery(measurement, field, loadedSchema.measurements[measurement]?.fields[field]))
   const toggleGroupBy = (measurement: string, tag: string) => {
     const by = ', ' + quoteIdent(tag)
     if (!text.includes('time($step)') || !text.includes(quoteIdent(measurement))) {
@@ -194,7 +239,12 @@ export function Explore() {
 
   async function explain() {
     try {
-      const result = await query('EXPLAIN ANALYZE ' + expand(text).text, { db, rp, params: range().params, isReadOnly: true })
+      const result = await query('EXPLAIN ANALYZE ' + expand(text).text, {
+        db,
+        rp,
+        params: range().params,
+        isReadOnly: true,
+      })
       setPlan(result.series.flatMap(series => series.values.map(row => row[0])).join('\n'))
     } catch (error) {
       setFailure({ q: text, message: (error as Error).message })
@@ -214,39 +264,131 @@ export function Explore() {
 
   const absoluteLink = () => {
     const { start, end } = range()
-    return location.href.split('#')[0] + link({ from: String(Math.round(start)), to: String(Math.round(end)) })
+    return (
+      location.href.split('#')[0] + link({ from: String(Math.round(start)), to: String(Math.round(end)) })
+    )
   }
 
   const awaitsRun = Boolean(q) && text === q && blockedQuery === q && rows === null && !error
   const isBlank = !lastRun && !error && !q && rows === null
   const names = Object.keys(loadedSchema.measurements)
-  return <div class="explore">
-    <Tree schema={loadedSchema} search={search} q={text} isOpen={isTreeOpen} onSearch={setSearch} onField={plotField} onTag={toggleGroupBy} />
-    <div class="work" ref={container}>
-      <h1 class="hidden-text">Explore</h1>
-      <div class="bar">
-        <button class="ghost small-only" onClick={() => setTreeOpen(!isTreeOpen)} aria-expanded={isTreeOpen}>Fields</button>
-        <DatabasePicker />
-        <TimeRangePicker />
-        <span class="space" />
-        <Menu label="Share" class="wide-only">{close => <>
-          <button class="pick" onClick={() => { copyToClipboard(location.href, 'Link'); close() }}>Copy link</button>
-          <button class="pick" onClick={() => { copyToClipboard(absoluteLink(), 'Link'); close() }}>Copy link with absolute time range</button>
-        </>}</Menu>
-        <button class="ghost wide-only" onClick={explain} disabled={!text.trim()}>Explain</button>
-        {rows === null
-          ? <button class="main" onClick={() => run()}>Run <kbd>Ctrl ↵</kbd></button>
-          : <button class="main stop" onClick={() => { inFlight.current?.abort(); setRows(null) }}>Stop</button>}
+  return (
+    <div class="explore">
+      <Tree
+        schema={loadedSchema}
+        search={search}
+        q={text}
+        isOpen={isTreeOpen}
+        onSearch={setSearch}
+        onField={plotField}
+        onTag={toggleGroupBy}
+      />
+      <div class="work" ref={container}>
+        <h1 class="hidden-text">Explore</h1>
+        <div class="bar">
+          <button
+            class="ghost small-only"
+            onClick={() => setTreeOpen(!isTreeOpen)}
+            aria-expanded={isTreeOpen}
+          >
+            Fields
+          </button>
+          <DatabasePicker />
+          <TimeRangePicker />
+          <span class="space" />
+          <Menu label="Share" class="wide-only">
+            {close => (
+              <>
+                <button
+                  class="pick"
+                  onClick={() => {
+                    copyToClipboard(location.href, 'Link')
+                    close()
+                  }}
+                >
+                  Copy link
+                </button>
+                <button
+                  class="pick"
+                  onClick={() => {
+                    copyToClipboard(absoluteLink(), 'Link')
+                    close()
+                  }}
+                >
+                  Copy link with absolute time range
+                </button>
+              </>
+            )}
+          </Menu>
+          <button class="ghost wide-only" onClick={explain} disabled={!text.trim()}>
+            Explain
+          </button>
+          {rows === null ? (
+            <button class="main" onClick={() => run()}>
+              Run <kbd>Ctrl ↵</kbd>
+            </button>
+          ) : (
+            <button
+              class="main stop"
+              onClick={() => {
+                inFlight.current?.abort()
+                setRows(null)
+              }}
+            >
+              Stop
+            </button>
+          )}
+        </div>
+        <Editor
+          content={editorContent}
+          schema={loadedSchema}
+          db={db}
+          error={error}
+          onChange={setText}
+          onRun={run}
+          onHistoryStep={stepHistory}
+        />
+        {awaitsRun && (
+          <p class="notice">This statement came from a link and makes changes. Review it, then click Run.</p>
+        )}
+        {error && (
+          <p class="error" role="alert">
+            {error}
+          </p>
+        )}
+        {plan && (
+          <pre class="plan" tabIndex={0}>
+            {plan}
+          </pre>
+        )}
+        {rows !== null && rows > 0 && (
+          <p class="dim" role="status">
+            {rows.toLocaleString('en')} rows loaded
+          </p>
+        )}
+        {lastRun && (
+          <Results
+            key={JSON.stringify([lastRun.q, lastRun.db, lastRun.rp])}
+            run={lastRun}
+            isStale={Boolean(error)}
+            onDownload={downloadCsv}
+          />
+        )}
+        {isBlank && !search && !names.length && <OtherPolicies db={db} rp={rp} />}
+        {isBlank &&
+          names
+            .slice(0, PREVIEWS_MAX)
+            .map(name => (
+              <Preview
+                key={[scope, name, from, to].join()}
+                db={db}
+                rp={rp}
+                measurement={name}
+                params={() => range().params}
+                onSelect={field => plotField(name, field)}
+              />
+            ))}
       </div>
-      <Editor content={editorContent} schema={loadedSchema} db={db} error={error} onChange={setText} onRun={run} onHistoryStep={stepHistory} />
-      {awaitsRun && <p class="notice">This statement came from a link and makes changes. Review it, then click Run.</p>}
-      {error && <p class="error" role="alert">{error}</p>}
-      {plan && <pre class="plan" tabIndex={0}>{plan}</pre>}
-      {rows !== null && rows > 0 && <p class="dim" role="status">{rows.toLocaleString('en')} rows loaded</p>}
-      {lastRun && <Results key={JSON.stringify([lastRun.q, lastRun.db, lastRun.rp])} run={lastRun} isStale={Boolean(error)} onDownload={downloadCsv} />}
-      {isBlank && !search && !names.length && <OtherPolicies db={db} rp={rp} />}
-      {isBlank && names.slice(0, PREVIEWS_MAX).map(name =>
-        <Preview key={[scope, name, from, to].join()} db={db} rp={rp} measurement={name} params={() => range().params} onSelect={field => plotField(name, field)} />)}
     </div>
-  </div>
+  )
 }

@@ -18,13 +18,22 @@ const FORECAST_AFTER_MS = 10 * 60_000
 
 type Sample = [number, number[]]
 type Health = {
-  version: string; cores: number; troubles: string[]; now: Record<string, number>; columns: string[]; samples: Sample[]; sample: Sample
+  version: string
+  cores: number
+  troubles: string[]
+  now: Record<string, number>
+  columns: string[]
+  samples: Sample[]
+  sample: Sample
 }
 export type Node = NodeResponse<Health>
 
 /** Derives one value from each pair of consecutive metric samples. */
 export class MetricHistory {
-  constructor(private columns: string[], private samples: Sample[]) {}
+  constructor(
+    private columns: string[],
+    private samples: Sample[],
+  ) {}
 
   private at = (name: string) => this.columns.indexOf(name)
 
@@ -34,14 +43,19 @@ export class MetricHistory {
   /** Returns the combined per-second rate of the named counters. */
   rate(...names: string[]): number[] {
     const indexes = names.map(this.at)
-    return this.pairs(([before, from], [now, to]) =>
-      indexes.reduce((sum, at) => sum + Math.max(0, to[at] - from[at]), 0) / Math.max(1, (now - before) / 1000))
+    return this.pairs(
+      ([before, from], [now, to]) =>
+        indexes.reduce((sum, at) => sum + Math.max(0, to[at] - from[at]), 0) /
+        Math.max(1, (now - before) / 1000),
+    )
   }
 
   /** Returns the mean latency in milliseconds, given a nanosecond counter and a call counter. */
   meanLatency(ns: string, calls: string): number[] {
     const [time, count] = [this.at(ns), this.at(calls)]
-    return this.pairs(([, from], [, to]) => (to[count] > from[count] ? (to[time] - from[time]) / (to[count] - from[count]) / 1e6 : 0))
+    return this.pairs(([, from], [, to]) =>
+      to[count] > from[count] ? (to[time] - from[time]) / (to[count] - from[count]) / 1e6 : 0,
+    )
   }
 
   /**
@@ -75,7 +89,10 @@ function useNodes(): { nodes: Node[]; historyOf: (node: Node) => MetricHistory; 
         const before = samplesByNode.current.get(id) ?? []
         const last = before.at(-1)?.[0] ?? 0
         const oldest = Date.now() - HOUR_MS
-        samplesByNode.current.set(id, [...before, ...health.samples.filter(([time]) => time > last)].filter(([time]) => time > oldest))
+        samplesByNode.current.set(
+          id,
+          [...before, ...health.samples.filter(([time]) => time > last)].filter(([time]) => time > oldest),
+        )
       }
       setNodes(responses)
       setError('')
@@ -83,13 +100,15 @@ function useNodes(): { nodes: Node[]; historyOf: (node: Node) => MetricHistory; 
       setError((error as Error).message)
     }
   })
-  const historyOf = (node: Node) => new MetricHistory(node.told!.columns, [...(samplesByNode.current.get(node.id) ?? []), node.told!.sample])
+  const historyOf = (node: Node) =>
+    new MetricHistory(node.told!.columns, [...(samplesByNode.current.get(node.id) ?? []), node.told!.sample])
   return { nodes, historyOf, error }
 }
 
 /** Sorts unreachable nodes first, then unhealthy ones, then slow ones, and then by least free disk space. */
 function compareBySeverity(a: Node, b: Node): number {
-  const severity = ({ state, told }: Node) => (state === 'silent' ? 3 : told!.troubles.length ? 2 : state === 'late' ? 1 : 0)
+  const severity = ({ state, told }: Node) =>
+    state === 'silent' ? 3 : told!.troubles.length ? 2 : state === 'late' ? 1 : 0
   const free = ({ told }: Node) => told?.sample[1].at(-1) ?? 0
   return severity(b) - severity(a) || free(a) - free(b) || a.id - b.id
 }
@@ -97,58 +116,138 @@ function compareBySeverity(a: Node, b: Node): number {
 export function HealthPage() {
   const { nodes, historyOf, error } = useNodes()
   const sorted = [...nodes].sort(compareBySeverity)
-  const shown = nodes.find(node => String(node.id) === route.value.node) ?? (nodes.length === 1 ? nodes[0] : nodes.find(node => node.this))
+  const shown =
+    nodes.find(node => String(node.id) === route.value.node) ??
+    (nodes.length === 1 ? nodes[0] : nodes.find(node => node.this))
   const problems = sorted.flatMap(node => {
     const where = nodes.length > 1 ? `${node.host}: ` : ''
-    return node.state === 'silent' ? [`${where}unreachable`] : node.told!.troubles.map(problem => where + problem)
+    return node.state === 'silent'
+      ? [`${where}unreachable`]
+      : node.told!.troubles.map(problem => where + problem)
   })
-  return <div class="page">
-    <header>
-      <h1>Health</h1>
-      {nodes.length > 0 && <span class={problems.length ? 'pill bad' : 'pill'} role="status">{problems.length ? 'Degraded' : 'Ready for queries and writes'}</span>}
-    </header>
-    {error && <p class="error" role="alert">{error}</p>}
-    {problems.length > 0 && <section class="problems" role="alert"><h2>{problems.length === 1 ? 'Problem' : 'Problems'}</h2>
-      <ul>{problems.map(problem => <li>{problem}{adviceFor(problem)}</li>)}</ul></section>}
-    {nodes.length > 1 && <Nodes nodes={sorted} historyOf={historyOf} selected={shown?.id} />}
-    {shown?.told && <NodeHealth node={shown} history={historyOf(shown)} />}
-    {session.value?.admin && <Warnings isCluster={nodes.length > 1} />}
-  </div>
+  return (
+    <div class="page">
+      <header>
+        <h1>Health</h1>
+        {nodes.length > 0 && (
+          <span class={problems.length ? 'pill bad' : 'pill'} role="status">
+            {problems.length ? 'Degraded' : 'Ready for queries and writes'}
+          </span>
+        )}
+      </header>
+      {error && (
+        <p class="error" role="alert">
+          {error}
+        </p>
+      )}
+      {problems.length > 0 && (
+        <section class="problems" role="alert">
+          <h2>{problems.length === 1 ? 'Problem' : 'Problems'}</h2>
+          <ul>
+            {problems.map(problem => (
+              <li>
+                {problem}
+                {adviceFor(problem)}
+              </li>
+            ))}
+          </ul>
+        </section>
+      )}
+      {nodes.length > 1 && <Nodes nodes={sorted} historyOf={historyOf} selected={shown?.id} />}
+      {shown?.told && <NodeHealth node={shown} history={historyOf(shown)} />}
+      {session.value?.admin && <Warnings isCluster={nodes.length > 1} />}
+    </div>
+  )
 }
 
 function adviceFor(problem: string): string {
-  if (/disk full/i.test(problem)) return '. Free up disk space or shorten a retention policy. Writes resume automatically.'
-  if (/read.?only|no more writes|restart/i.test(problem)) return '. Reads still work. Check the disk, then restart the node.'
-  if (/unreachable/.test(problem)) return '. Check that the node is running and that the other nodes can connect to it.'
+  if (/disk full/i.test(problem))
+    return '. Free up disk space or shorten a retention policy. Writes resume automatically.'
+  if (/read.?only|no more writes|restart/i.test(problem))
+    return '. Reads still work. Check the disk, then restart the node.'
+  if (/unreachable/.test(problem))
+    return '. Check that the node is running and that the other nodes can connect to it.'
   return ''
 }
 
-function Nodes({ nodes, historyOf, selected }: { nodes: Node[]; historyOf(node: Node): MetricHistory; selected?: number }) {
-  return <section>
-    <h2>Nodes <small>Least healthy first. Select a node for details.</small></h2>
-    <div class="wide"><table>
-      <thead><tr><th>node</th><th>state</th><th>version</th><th class="n">Points/s</th><th class="n">CPU</th><th class="n">disk free</th><th class="n">hinted handoff</th></tr></thead>
-      <tbody>{nodes.map(node => {
-        const { told } = node
-        const history = told && historyOf(node)
-        return <tr key={node.id} class={node.id === selected ? 'selected' : ''}>
-          <td><button class="link" aria-pressed={node.id === selected} disabled={!told} onClick={() => navigate({ node: String(node.id) })}>{node.host}</button></td>
-          <td>{node.state === 'silent' ? 'unreachable' : told!.troubles.length ? 'unhealthy' : node.state === 'late' ? 'slow' : 'healthy'}</td>
-          <td>{told?.version ?? '–'}</td>
-          <td class="n">{history ? formatNumber(history.rate('tidemark_store_points_total').at(-1)) : '–'}</td>
-          <td class="n">{history ? `${formatNumber(history.rate('process_cpu_ms').at(-1)! / 10)} %` : '–'}</td>
-          <td class="n">{told ? formatBytes(told.sample[1].at(-1)) : '–'}</td>
-          <td class="n">{told ? formatBytes(told.now.tidemark_hint_bytes) : '–'}</td>
-        </tr>
-      })}</tbody>
-    </table></div>
-  </section>
+function Nodes({
+  nodes,
+  historyOf,
+  selected,
+}: {
+  nodes: Node[]
+  historyOf(node: Node): MetricHistory
+  selected?: number
+}) {
+  return (
+    <section>
+      <h2>
+        Nodes <small>Least healthy first. Select a node for details.</small>
+      </h2>
+      <div class="wide">
+        <table>
+          <thead>
+            <tr>
+              <th>Node</th>
+              <th>State</th>
+              <th>Version</th>
+              <th class="n">Points/s</th>
+              <th class="n">CPU</th>
+              <th class="n">Disk free</th>
+              <th class="n">Hinted handoff</th>
+            </tr>
+          </thead>
+          <tbody>
+            {nodes.map(node => {
+              const { told } = node
+              const history = told && historyOf(node)
+              return (
+                <tr key={node.id} class={node.id === selected ? 'selected' : ''}>
+                  <td>
+                    <button
+                      class="link"
+                      aria-pressed={node.id === selected}
+                      disabled={!told}
+                      onClick={() => navigate({ node: String(node.id) })}
+                    >
+                      {node.host}
+                    </button>
+                  </td>
+                  <td>
+                    {node.state === 'silent'
+                      ? 'unreachable'
+                      : told!.troubles.length
+                        ? 'unhealthy'
+                        : node.state === 'late'
+                          ? 'slow'
+                          : 'healthy'}
+                  </td>
+                  <td>{told?.version ?? '–'}</td>
+                  <td class="n">
+                    {history ? formatNumber(history.rate('tidemark_store_points_total').at(-1)) : '–'}
+                  </td>
+                  <td class="n">
+                    {history ? `${formatNumber(history.rate('process_cpu_ms').at(-1)! / 10)} %` : '–'}
+                  </td>
+                  <td class="n">{told ? formatBytes(told.sample[1].at(-1)) : '–'}</td>
+                  <td class="n">{told ? formatBytes(told.now.tidemark_hint_bytes) : '–'}</td>
+                </tr>
+              )
+            })}
+          </tbody>
+        </table>
+      </div>
+    </section>
+  )
 }
 
 const POOLS: [string, string, string][] = [
-  ['Write', 'write_pool', 'WAL and cache. When full, writes wait and then fail with 503.'], ['Index', 'index_pool', 'Grows with series cardinality'],
-  ['Queries', 'query_pool', 'A single query can use up to half'], ['Block cache', 'block_cache', 'Blocks read from TSM files. Normally full.'],
-  ['Compactions', 'compaction_pool', 'Buffers for running compactions'], ['Request buffers', 'body_pool', 'Incoming request bodies'],
+  ['Write', 'write_pool', 'WAL and cache. When full, writes wait and then fail with 503.'],
+  ['Index', 'index_pool', 'Grows with series cardinality'],
+  ['Queries', 'query_pool', 'A single query can use up to half'],
+  ['Block cache', 'block_cache', 'Blocks read from TSM files. Normally full.'],
+  ['Compactions', 'compaction_pool', 'Buffers for running compactions'],
+  ['Request buffers', 'body_pool', 'Incoming request bodies'],
 ]
 
 function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
@@ -157,63 +256,205 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
   const free = node.told!.sample[1].at(-1)!
   const times = history.times()
   const msUntilFull = history.timeUntilZero('disk_free_bytes')
-  const forecast = msUntilFull === null ? '' : msUntilFull > 365 * DAY_MS ? ', enough for more than a year' : `, full in about ${formatDuration(msUntilFull)}`
-  return <>
-    <div class="cards">
-      <MetricCard title="Write rate" unit="points/s" times={times} values={history.rate('tidemark_store_points_total')} metric="tidemark_store_points_total" />
-      <MetricCard title="Write latency" unit="ms" times={times} values={history.meanLatency('tidemark_write_requests_ns_total', 'tidemark_write_requests_total')} color="var(--second)" metric="tidemark_write_requests_ns_total" />
-      <MetricCard title="Query rate" unit="queries/s" times={times} values={history.rate('tidemark_queries_finished_total')} color="var(--third)" metric="tidemark_queries_finished_total" />
-      <MetricCard title="Query latency" unit="ms" times={times} values={history.meanLatency('tidemark_query_duration_ns_total', 'tidemark_queries_finished_total')} color="var(--fourth)" metric="tidemark_query_duration_ns_total" />
-      <MetricCard title="Error rate" unit="requests/s" times={times} values={history.rate('tidemark_client_errors_total', 'tidemark_server_errors_total')} color="var(--bad)" metric="tidemark_client_errors_total + tidemark_server_errors_total" />
-      <MetricCard title="CPU" unit="% of a core" times={times} values={history.rate('process_cpu_ms').map(ms => ms / 10)} color="var(--fifth)" metric="process_cpu_seconds" />
-    </div>
-    <section><h2>Memory</h2>{POOLS.map(([name, pool, description]) => {
-      const [used, limit] = [metric(`${pool}_bytes`), metric(`${pool}_limit_bytes`)]
-      return <div class="meter" title={`tidemark_${pool}_bytes`}><span>{name}<small>{description}</small></span>
-        <meter min={0} max={100} low={70} high={90} optimum={pool === 'block_cache' ? 100 : 0} value={limit ? (used / limit) * 100 : 0} aria-label={name} />
-        <span class="n">{formatBytes(used)} of {formatBytes(limit)}</span></div>
-    })}</section>
-    <section class="two">
-      <div><h2>Disk</h2><dl>
-        <dt>Free</dt><dd>{formatBytes(free)}{forecast}</dd>
-        <dt>TSM files</dt><dd>{formatCount(metric('tsm_files'))} · {formatBytes(metric('tsm_bytes'))}</dd>
-        <dt>Write-ahead log</dt><dd>{formatBytes(metric('wal_live_bytes'))} of {formatBytes(metric('wal_live_limit_bytes'))}</dd>
-        <dt>Compactions</dt><dd>{formatCount(metric('compactions'))} running, {formatCount(metric('compactions_total'))} completed, {formatCount(metric('compaction_errors_total'))} failed</dd>
-        <dt>Corruption</dt><dd>{formatCount(metric('scrub_damaged_total'))} in TSM files, {formatCount(metric('wal_damages_total'))} in the WAL</dd>
-      </dl></div>
-      <div><h2>Process</h2><dl>
-        <dt>Version</dt><dd>{node.told!.version}, {node.told!.cores} {node.told!.cores === 1 ? 'core' : 'cores'}</dd>
-        <dt>Resident memory</dt><dd>{formatBytes(now.process_resident_memory_bytes)}</dd>
-        <dt>Connections</dt><dd>{formatCount(metric('connections_open'))}</dd>
-        <dt>Shards</dt><dd>{formatCount(metric('shards'))}</dd>
-        <dt>Open files</dt><dd>{formatCount(now.process_open_fds)}</dd>
-      </dl></div>
-    </section>
-  </>
+  const forecast =
+    msUntilFull === null
+      ? ''
+      : msUntilFull > 365 * DAY_MS
+        ? ', enough for more than a year'
+        : `, full in about ${formatDuration(msUntilFull)}`
+  return (
+    <>
+      <div class="cards">
+        <MetricCard
+          title="Write rate"
+          unit="points/s"
+          times={times}
+          values={history.rate('tidemark_store_points_total')}
+          metric="tidemark_store_points_total"
+        />
+        <MetricCard
+          title="Write latency"
+          unit="ms"
+          times={times}
+          values={history.meanLatency('tidemark_write_requests_ns_total', 'tidemark_write_requests_total')}
+          color="var(--second)"
+          metric="tidemark_write_requests_ns_total"
+        />
+        <MetricCard
+          title="Query rate"
+          unit="queries/s"
+          times={times}
+          values={history.rate('tidemark_queries_finished_total')}
+          color="var(--third)"
+          metric="tidemark_queries_finished_total"
+        />
+        <MetricCard
+          title="Query latency"
+          unit="ms"
+          times={times}
+          values={history.meanLatency('tidemark_query_duration_ns_total', 'tidemark_queries_finished_total')}
+          color="var(--fourth)"
+          metric="tidemark_query_duration_ns_total"
+        />
+        <MetricCard
+          title="Error rate"
+          unit="requests/s"
+          times={times}
+          values={history.rate('tidemark_client_errors_total', 'tidemark_server_errors_total')}
+          color="var(--bad)"
+          metric="tidemark_client_errors_total + tidemark_server_errors_total"
+        />
+        <MetricCard
+          title="CPU"
+          unit="% of a core"
+          times={times}
+          values={history.rate('process_cpu_ms').map(ms => ms / 10)}
+          color="var(--fifth)"
+          metric="process_cpu_seconds"
+        />
+      </div>
+      <section>
+        <h2>Memory</h2>
+        {POOLS.map(([name, pool, description]) => {
+          const [used, limit] = [metric(`${pool}_bytes`), metric(`${pool}_limit_bytes`)]
+          return (
+            <div class="meter" title={`tidemark_${pool}_bytes`}>
+              <span>
+                {name}
+                <small>{description}</small>
+              </span>
+              <meter
+                min={0}
+                max={100}
+                low={70}
+                high={90}
+                optimum={pool === 'block_cache' ? 100 : 0}
+                value={limit ? (used / limit) * 100 : 0}
+                aria-label={name}
+              />
+              <span class="n">
+                {formatBytes(used)} of {formatBytes(limit)}
+              </span>
+            </div>
+          )
+        })}
+      </section>
+      <section class="two">
+        <div>
+          <h2>Disk</h2>
+          <dl>
+            <dt>Free</dt>
+            <dd>
+              {formatBytes(free)}
+              {forecast}
+            </dd>
+            <dt>TSM files</dt>
+            <dd>
+              {formatCount(metric('tsm_files'))} · {formatBytes(metric('tsm_bytes'))}
+            </dd>
+            <dt>Write-ahead log</dt>
+            <dd>
+              {formatBytes(metric('wal_live_bytes'))} of {formatBytes(metric('wal_live_limit_bytes'))}
+            </dd>
+            <dt>Compactions</dt>
+            <dd>
+              {formatCount(metric('compactions'))} running, {formatCount(metric('compactions_total'))}{' '}
+              completed, {formatCount(metric('compaction_errors_total'))} failed
+            </dd>
+            <dt>Corruption</dt>
+            <dd>
+              {formatCount(metric('scrub_damaged_total'))} in TSM files,{' '}
+              {formatCount(metric('wal_damages_total'))} in the WAL
+            </dd>
+          </dl>
+        </div>
+        <div>
+          <h2>Process</h2>
+          <dl>
+            <dt>Version</dt>
+            <dd>
+              {node.told!.version}, {node.told!.cores} {node.told!.cores === 1 ? 'core' : 'cores'}
+            </dd>
+            <dt>Resident memory</dt>
+            <dd>{formatBytes(now.process_resident_memory_bytes)}</dd>
+            <dt>Connections</dt>
+            <dd>{formatCount(metric('connections_open'))}</dd>
+            <dt>Shards</dt>
+            <dd>{formatCount(metric('shards'))}</dd>
+            <dt>Open files</dt>
+            <dd>{formatCount(now.process_open_fds)}</dd>
+          </dl>
+        </div>
+      </section>
+    </>
+  )
 }
 
-type MetricCardProps = { title: string; unit: string; times: number[]; values: number[]; metric: string; color?: string }
+type MetricCardProps = {
+  title: string
+  unit: string
+  times: number[]
+  values: number[]
+  metric: string
+  color?: string
+}
 
 function MetricCard({ title, unit, times, values, metric, color }: MetricCardProps) {
   const last = values.at(-1) ?? 0
-  return <div class="card" title={metric}><h3>{title}</h3><b>{last >= 1e4 ? formatNumber(last) : last >= 10 ? Math.round(last) : Math.round(last * 10) / 10} <small>{unit}</small></b>
-    <Sparkline times={times} values={values} color={color} /></div>
+  return (
+    <div class="card" title={metric}>
+      <h3>{title}</h3>
+      <b>
+        {last >= 1e4 ? formatNumber(last) : last >= 10 ? Math.round(last) : Math.round(last * 10) / 10}{' '}
+        <small>{unit}</small>
+      </b>
+      <Sparkline times={times} values={values} color={color} />
+    </div>
+  )
 }
 
 type Warning = { time: number; error: boolean; text: string; fields: Record<string, string> }
 
 function Warnings({ isCluster }: { isCluster: boolean }) {
   const [all, setAll] = useState<(Warning & { node: NodeResponse<Warning[]> })[]>([])
-  usePolling(WARNINGS_POLL_INTERVAL_MS, () => fromAllNodes<Warning>('warnings').then(found => setAll(found.sort((a, b) => b.time - a.time)), () => {}))
-  return <section>
-    <h2>Recent warnings <small>Warnings and errors from the server log</small></h2>
-    {!all.length ? <p class="dim">No warnings since startup.</p> : <div class="wide"><table><tbody>{all.slice(0, 200).map(({ time, error, text, fields, node }) => {
-      const { query: q, database, ...others } = fields
-      return <tr>
-        <td class="n">{formatTimeOfDay(time)}</td>{isCluster && <td>{node.host}</td>}<td class={error ? 'bad' : ''}>{text}</td>
-        <td class="statement"><code>{q ?? ''}</code> {Object.entries(others).map(([name, value]) => `${name}=${value}`).join(' ')}</td>
-        <td class="actions">{q && <OpenQuery q={q} db={database ?? ''} />}</td>
-      </tr>
-    })}</tbody></table></div>}
-  </section>
+  usePolling(WARNINGS_POLL_INTERVAL_MS, () =>
+    fromAllNodes<Warning>('warnings').then(
+      found => setAll(found.sort((a, b) => b.time - a.time)),
+      () => {},
+    ),
+  )
+  return (
+    <section>
+      <h2>
+        Recent warnings <small>Warnings and errors from the server log</small>
+      </h2>
+      {!all.length ? (
+        <p class="dim">No warnings since startup.</p>
+      ) : (
+        <div class="wide">
+          <table>
+            <tbody>
+              {all.slice(0, 200).map(({ time, error, text, fields, node }) => {
+                const { query: q, database, ...others } = fields
+                return (
+                  <tr>
+                    <td class="n">{formatTimeOfDay(time)}</td>
+                    {isCluster && <td>{node.host}</td>}
+                    <td class={error ? 'bad' : ''}>{text}</td>
+                    <td class="statement">
+                      <code>{q ?? ''}</code>{' '}
+                      {Object.entries(others)
+                        .map(([name, value]) => `${name}=${value}`)
+                        .join(' ')}
+                    </td>
+                    <td class="actions">{q && <OpenQuery q={q} db={database ?? ''} />}</td>
+                  </tr>
+                )
+              })}
+            </tbody>
+          </table>
+        </div>
+      )}
+    </section>
+  )
 }

@@ -26,7 +26,9 @@ const defaultReplicas = () => Math.min(Math.max(session.value!.nodes, 1), DEFAUL
 export function Manage() {
   const names = databases.value ?? []
   const [policies, loadPolicies] = useRows(async () => {
-    const rows = names.length ? await queryRows(names.map(name => 'SHOW RETENTION POLICIES ON ' + quoteIdent(name)).join('; ')) : []
+    const rows = names.length
+      ? await queryRows(names.map(name => 'SHOW RETENTION POLICIES ON ' + quoteIdent(name)).join('; '))
+      : []
     return rows.map(row => ({ ...row, database: names[row.statement] }))
   }, [names.join('\n')])
   useEffect(() => {
@@ -35,102 +37,316 @@ export function Manage() {
     // Changes made on this page invalidate the cached schema.
     return clearSchemaCache
   }, [])
-  return <div class="page">
-    <header><h1>Manage</h1>{!canModify.value && <span class="pill">Read-only: [http] console-read-only is enabled</span>}</header>
-    <Databases policies={policies} load={loadPolicies} />
-    <ContinuousQueries />
-    <Subscriptions policies={policies} />
-    <Users />
-  </div>
+  return (
+    <div class="page">
+      <header>
+        <h1>Manage</h1>
+        {!canModify.value && <span class="pill">Read-only: [http] console-read-only is enabled</span>}
+      </header>
+      <Databases policies={policies} load={loadPolicies} />
+      <ContinuousQueries />
+      <Subscriptions policies={policies} />
+      <Users />
+    </div>
+  )
 }
 
 /** A form for building a statement. It is hidden in read-only mode. */
-function Form({ label, children, onSubmit }: { label: string; children: preact.ComponentChildren; onSubmit(fields: Record<string, string>): Promise<boolean> }) {
+function Form({
+  label,
+  children,
+  onSubmit,
+}: {
+  label: string
+  children: preact.ComponentChildren
+  onSubmit(fields: Record<string, string>): Promise<boolean>
+}) {
   if (!canModify.value) return null
-  return <form class="bar new" onSubmit={async event => {
-    event.preventDefault()
-    const form = event.currentTarget
-    if (await onSubmit(Object.fromEntries(new FormData(form)) as Record<string, string>)) form.reset()
-  }}>{children}<button class="ghost">{label}</button></form>
+  return (
+    <form
+      class="bar new"
+      onSubmit={async event => {
+        event.preventDefault()
+        const form = event.currentTarget
+        if (await onSubmit(Object.fromEntries(new FormData(form)) as Record<string, string>)) form.reset()
+      }}
+    >
+      {children}
+      <button class="ghost">{label}</button>
+    </form>
+  )
 }
 
-const DropButton = ({ kind, target, onClick }: { kind: string; target: string; onClick(): void }) =>
-  <button class="ghost bad" aria-label={`Drop ${kind} ${target}`} disabled={!canModify.value} onClick={onClick}>Drop {kind}</button>
+const DropButton = ({ kind, target, onClick }: { kind: string; target: string; onClick(): void }) => (
+  <button
+    class="ghost bad"
+    aria-label={`Drop ${kind} ${target}`}
+    disabled={!canModify.value}
+    onClick={onClick}
+  >
+    Drop {kind}
+  </button>
+)
 
-const formatRetention = (duration: string) => (duration === '0s' ? 'infinite' : formatDuration(durationMs(duration)))
+const formatRetention = (duration: string) =>
+  duration === '0s' ? 'infinite' : formatDuration(durationMs(duration))
 
 function Databases({ policies, load }: { policies: Row[]; load(): void }) {
   const names = databases.value ?? []
   const alter = (policy: Row, rest: string, title: string) =>
-    confirmAndRun(title, `ALTER RETENTION POLICY ${quoteIdent(policy.name)} ON ${quoteIdent(policy.database)} ${rest}`, { onSuccess: load })
-  return <section>
-    <h2>Databases</h2>
-    <div class="wide"><table>
-      <thead><tr><th>database</th><th>retention policy</th><th>Duration</th><th>Shard duration</th><th class="n">Replication factor</th><th><span class="hidden-text">Actions</span></th></tr></thead>
-      <tbody>{names.map(name => {
-        const matching = policies.filter(policy => policy.database === name)
-        return (matching.length ? matching : [null]).map((policy, at) => <tr>
-          <td>{at === 0 && <b>{name}</b>}</td>
-          <td>{policy?.name}{policy?.default && matching.length > 1 && <small> default</small>}</td>
-          <td>{policy && <Duration policy={policy} onChange={duration => alter(policy, `DURATION ${duration}`, 'Change retention?')} />}</td>
-          <td>{policy && formatDuration(durationMs(policy.shardGroupDuration))}</td><td class="n">{policy?.replicaN}</td>
-          <td class="actions">
-            {policy && !policy.default && <button class="ghost" disabled={!canModify.value} onClick={() => alter(policy, 'DEFAULT', 'Set default retention policy?')}>Set as default</button>}
-            {policy && !policy.default && <DropButton kind="policy" target={`${policy.name} on ${name}`}
-              onClick={() => confirmAndRun('Drop retention policy and all its data?', `DROP RETENTION POLICY ${quoteIdent(policy.name)} ON ${quoteIdent(name)}`, { name: policy.name, onSuccess: load })} />}
-            {at === 0 && <DropButton kind="database" target={name} onClick={() => confirmAndRun('Drop database and all its data?', `DROP DATABASE ${quoteIdent(name)}`, { name, onSuccess: () => route.value.db === name && navigate({ db: '' }, 'replace') })} />}
-          </td>
-        </tr>)
-      })}</tbody>
-    </table></div>
-    <Form label="Create database" onSubmit={({ name, duration }) => confirmAndRun('Create database?', `CREATE DATABASE ${quoteIdent(name)}${duration ? ` WITH DURATION ${duration}` : ''}`)}>
-      <input name="name" required placeholder="name" aria-label="New database name" />
-      <input name="duration" placeholder="duration (default: infinite)" aria-label="New database duration" pattern="\d+[hdw]|INF" />
-    </Form>
-    <Form label="Create retention policy" onSubmit={({ database, name, duration, replicas }) =>
-      confirmAndRun('Create retention policy?', `CREATE RETENTION POLICY ${quoteIdent(name)} ON ${quoteIdent(database)} DURATION ${duration} REPLICATION ${replicas || defaultReplicas()}`, { onSuccess: load })}>
-      <select name="database" aria-label="New retention policy database">{names.map(name => <option>{name}</option>)}</select>
-      <input name="name" required placeholder="name" aria-label="New retention policy name" />
-      <input name="duration" required placeholder="duration, such as 7d" aria-label="New retention policy duration" pattern="\d+[hdw]|INF" />
-      {session.value!.nodes > 1 && <input name="replicas" type="number" min="1" placeholder={`replication factor: ${defaultReplicas()}`} aria-label="Replication factor" />}
-    </Form>
-  </section>
+    confirmAndRun(
+      title,
+      `ALTER RETENTION POLICY ${quoteIdent(policy.name)} ON ${quoteIdent(policy.database)} ${rest}`,
+      { onSuccess: load },
+    )
+  return (
+    <section>
+      <h2>Databases</h2>
+      <div class="wide">
+        <table>
+          <thead>
+            <tr>
+              <th>Database</th>
+              <th>Retention policy</th>
+              <th>Duration</th>
+              <th>Shard duration</th>
+              <th class="n">Replication factor</th>
+              <th>
+                <span class="hidden-text">Actions</span>
+              </th>
+            </tr>
+          </thead>
+          <tbody>
+            {names.map(name => {
+              const matching = policies.filter(policy => policy.database === name)
+              return (matching.length ? matching : [null]).map((policy, at) => (
+                <tr>
+                  <td>{at === 0 && <b>{name}</b>}</td>
+                  <td>
+                    {policy?.name}
+                    {policy?.default && matching.length > 1 && <small> default</small>}
+                  </td>
+                  <td>
+                    {policy && (
+                      <Duration
+                        policy={policy}
+                        onChange={duration => alter(policy, `DURATION ${duration}`, 'Change retention?')}
+                      />
+                    )}
+                  </td>
+                  <td>{policy && formatDuration(durationMs(policy.shardGroupDuration))}</td>
+                  <td class="n">{policy?.replicaN}</td>
+                  <td class="actions">
+                    {policy && !policy.default && (
+                      <button
+                        class="ghost"
+                        disabled={!canModify.value}
+                        onClick={() => alter(policy, 'DEFAULT', 'Set default retention policy?')}
+                      >
+                        Set as default
+                      </button>
+                    )}
+                    {policy && !policy.default && (
+                      <DropButton
+                        kind="policy"
+                        target={`${policy.name} on ${name}`}
+                        onClick={() =>
+                          confirmAndRun(
+                            'Drop retention policy and all its data?',
+                            `DROP RETENTION POLICY ${quoteIdent(policy.name)} ON ${quoteIdent(name)}`,
+                            { name: policy.name, onSuccess: load },
+                          )
+                        }
+                      />
+                    )}
+                    {at === 0 && (
+                      <DropButton
+                        kind="database"
+                        target={name}
+                        onClick={() =>
+                          confirmAndRun(
+                            'Drop database and all its data?',
+                            `DROP DATABASE ${quoteIdent(name)}`,
+                            {
+                              name,
+                              onSuccess: () => route.value.db === name && navigate({ db: '' }, 'replace'),
+                            },
+                          )
+                        }
+                      />
+                    )}
+                  </td>
+                </tr>
+              ))
+            })}
+          </tbody>
+        </table>
+      </div>
+      <Form
+        label="Create database"
+        onSubmit={({ name, duration }) =>
+          confirmAndRun(
+            'Create database?',
+            `CREATE DATABASE ${quoteIdent(name)}${duration ? ` WITH DURATION ${duration}` : ''}`,
+          )
+        }
+      >
+        <input name="name" required placeholder="name" aria-label="New database name" />
+        <input
+          name="duration"
+          placeholder="duration (default: infinite)"
+          aria-label="New database duration"
+          pattern="\d+[hdw]|INF"
+        />
+      </Form>
+      <Form
+        label="Create retention policy"
+        onSubmit={({ database, name, duration, replicas }) =>
+          confirmAndRun(
+            'Create retention policy?',
+            `CREATE RETENTION POLICY ${quoteIdent(name)} ON ${quoteIdent(database)} DURATION ${duration} REPLICATION ${replicas || defaultReplicas()}`,
+            { onSuccess: load },
+          )
+        }
+      >
+        <select name="database" aria-label="New retention policy database">
+          {names.map(name => (
+            <option>{name}</option>
+          ))}
+        </select>
+        <input name="name" required placeholder="name" aria-label="New retention policy name" />
+        <input
+          name="duration"
+          required
+          placeholder="duration, such as 7d"
+          aria-label="New retention policy duration"
+          pattern="\d+[hdw]|INF"
+        />
+        {session.value!.nodes > 1 && (
+          <input
+            name="replicas"
+            type="number"
+            min="1"
+            placeholder={`replication factor: ${defaultReplicas()}`}
+            aria-label="Replication factor"
+          />
+        )}
+      </Form>
+    </section>
+  )
 }
 
 function Duration({ policy, onChange }: { policy: Row; onChange(duration: string): void }) {
   const [input, setInput] = useState<string | null>(null)
-  if (input === null) return <button class="link" disabled={!canModify.value} title="Change duration" onClick={() => setInput('')}>{formatRetention(policy.duration)}</button>
-  return <form class="inline" onSubmit={event => { event.preventDefault(); onChange(input); setInput(null) }}>
-    <input autofocus required value={input} pattern="\d+[hdw]|INF" placeholder="30d or INF" aria-label={`New duration of ${policy.name}`} onInput={event => setInput(event.currentTarget.value)} />
-    <button class="ghost">Save</button>
-  </form>
+  if (input === null)
+    return (
+      <button class="link" disabled={!canModify.value} title="Change duration" onClick={() => setInput('')}>
+        {formatRetention(policy.duration)}
+      </button>
+    )
+  return (
+    <form
+      class="inline"
+      onSubmit={event => {
+        event.preventDefault()
+        onChange(input)
+        setInput(null)
+      }}
+    >
+      <input
+        autofocus
+        required
+        value={input}
+        pattern="\d+[hdw]|INF"
+        placeholder="30d or INF"
+        aria-label={`New duration of ${policy.name}`}
+        onInput={event => setInput(event.currentTarget.value)}
+      />
+      <button class="ghost">Save</button>
+    </form>
+  )
 }
 
 function ContinuousQueries() {
   const [all, load] = useRows(() => queryRows('SHOW CONTINUOUS QUERIES'))
   const [runs, loadRuns] = useRows(() => queryRows("SHOW DIAGNOSTICS FOR 'continuous_queries'"))
   async function runNow(database: string, name: string) {
-    const response = await send(`data/process_continuous_queries?db=${encodeURIComponent(database)}&name=${encodeURIComponent(name)}`, { method: 'POST' })
+    const response = await send(
+      `data/process_continuous_queries?db=${encodeURIComponent(database)}&name=${encodeURIComponent(name)}`,
+      { method: 'POST' },
+    )
     showToast(response.ok ? `Ran continuous query ${name}` : (await responseError(response)).message)
     loadRuns()
   }
-  return <section>
-    <h2>Continuous queries</h2>
-    {!all.length ? <p class="dim">No continuous queries. Run CREATE CONTINUOUS QUERY in Explore to add one.</p> : <div class="wide"><table>
-      <thead><tr><th>database</th><th>name</th><th>last run</th><th>query</th><th><span class="hidden-text">Actions</span></th></tr></thead>
-      <tbody>{all.map(({ series: database, name, query: text }) => {
-        const run = runs.find(row => row.name === name && row.database === database)
-        return <tr>
-          <td>{database}</td><td>{name}</td>
-          <td>{run?.lastRun ? formatTimestamp(run.lastRun).slice(0, 19) : '–'}{run?.error && <span class="bad"> {run.error}</span>}</td>
-          <td class="statement"><code>{text}</code></td>
-          <td class="actions"><button class="ghost" disabled={!canModify.value} onClick={() => runNow(database, name)}>Run now</button>
-            <DropButton kind="query" target={name} onClick={() => confirmAndRun('Drop continuous query?', `DROP CONTINUOUS QUERY ${quoteIdent(name)} ON ${quoteIdent(database)}`, { onSuccess: load })} /></td>
-        </tr>
-      })}</tbody>
-    </table></div>}
-    {canModify.value && <p><a class="ghost" href={link({ page: 'explore', q: CONTINUOUS_QUERY })}>New continuous query</a></p>}
-  </section>
+  return (
+    <section>
+      <h2>Continuous queries</h2>
+      {!all.length ? (
+        <p class="dim">No continuous queries. Run CREATE CONTINUOUS QUERY in Explore to add one.</p>
+      ) : (
+        <div class="wide">
+          <table>
+            <thead>
+              <tr>
+                <th>Database</th>
+                <th>Name</th>
+                <th>Last run</th>
+                <th>Query</th>
+                <th>
+                  <span class="hidden-text">Actions</span>
+                </th>
+              </tr>
+            </thead>
+            <tbody>
+              {all.map(({ series: database, name, query: text }) => {
+                const run = runs.find(row => row.name === name && row.database === database)
+                return (
+                  <tr>
+                    <td>{database}</td>
+                    <td>{name}</td>
+                    <td>
+                      {run?.lastRun ? formatTimestamp(run.lastRun).slice(0, 19) : '–'}
+                      {run?.error && <span class="bad"> {run.error}</span>}
+                    </td>
+                    <td class="statement">
+                      <code>{text}</code>
+                    </td>
+                    <td class="actions">
+                      <button
+                        class="ghost"
+                        disabled={!canModify.value}
+                        onClick={() => runNow(database, name)}
+                      >
+                        Run now
+                      </button>
+                      <DropButton
+                        kind="query"
+                        target={name}
+                        onClick={() =>
+                          confirmAndRun(
+                            'Drop continuous query?',
+                            `DROP CONTINUOUS QUERY ${quoteIdent(name)} ON ${quoteIdent(database)}`,
+                            { onSuccess: load },
+                          )
+                        }
+                      />
+                    </td>
+                  </tr>
+                )
+              })}
+            </tbody>
+          </table>
+        </div>
+      )}
+      {canModify.value && (
+        <p>
+          <a class="ghost" href={link({ page: 'explore', q: CONTINUOUS_QUERY })}>
+            New continuous query
+          </a>
+        </p>
+      )}
+    </section>
+  )
 }
 
 const CONTINUOUS_QUERY = `CREATE CONTINUOUS QUERY "name" ON "database" BEGIN
@@ -139,84 +355,273 @@ END`
 
 function Subscriptions({ policies }: { policies: Row[] }) {
   const sources = (databases.value ?? []).flatMap(database =>
-    policies.filter(policy => policy.database === database).sort((a, b) => Number(b.default) - Number(a.default)))
+    policies
+      .filter(policy => policy.database === database)
+      .sort((a, b) => Number(b.default) - Number(a.default)),
+  )
   const [all, load] = useRows(() => queryRows('SHOW SUBSCRIPTIONS'))
   const [statistics] = useRows(() => queryRows("SHOW STATS FOR 'subscriber'"))
-  return <section>
-    <h2>Subscriptions</h2>
-    {!all.length ? <p class="dim">No subscriptions. A subscription forwards every write to another server.</p> : <div class="wide"><table>
-      <thead><tr><th>database</th><th>name</th><th>Destinations</th><th class="n">sent</th><th class="n">dropped</th><th class="n">failed</th><th><span class="hidden-text">Actions</span></th></tr></thead>
-      <tbody>{all.map(({ series: database, retention_policy: policy, name, destinations }) => {
-        const matching = statistics.filter(row => row.database === database && row.name === name)
-        const sum = (key: string) => formatCount(matching.reduce((sum, row) => sum + (row[key] ?? 0), 0))
-        return <tr>
-          <td>{database}.{policy}</td><td>{name}</td><td>{[].concat(destinations).join(', ')}</td>
-          <td class="n">{sum('pointsWritten')}</td><td class="n">{sum('pointsDropped')}</td><td class="n">{sum('writeFailures')}</td>
-          <td class="actions"><DropButton kind="subscription" target={name} onClick={() =>
-            confirmAndRun('Drop subscription?', `DROP SUBSCRIPTION ${quoteIdent(name)} ON ${quoteIdent(database)}.${quoteIdent(policy)}`, { onSuccess: load })} /></td>
-        </tr>
-      })}</tbody>
-    </table></div>}
-    <Form label="Create subscription" onSubmit={({ source, name, to }) =>
-      confirmAndRun('Create subscription?', `CREATE SUBSCRIPTION ${quoteIdent(name)} ON ${source} DESTINATIONS ALL ${quoteString(to)}`, { onSuccess: load })}>
-      <select name="source" required aria-label="New subscription database and retention policy">
-        {sources.map(({ database, name }) => <option value={`${quoteIdent(database)}.${quoteIdent(name)}`}>{database}.{name}</option>)}
-      </select>
-      <input name="name" required placeholder="name" aria-label="New subscription name" />
-      <input name="to" required placeholder="http://host:8086" aria-label="Destination URL" pattern="(https?|udp)://.+:\d+" />
-    </Form>
-  </section>
+  return (
+    <section>
+      <h2>Subscriptions</h2>
+      {!all.length ? (
+        <p class="dim">No subscriptions. A subscription forwards every write to another server.</p>
+      ) : (
+        <div class="wide">
+          <table>
+            <thead>
+              <tr>
+                <th>Database</th>
+                <th>Name</th>
+                <th>Destinations</th>
+                <th class="n">Sent</th>
+                <th class="n">Dropped</th>
+                <th class="n">Failed</th>
+                <th>
+                  <span class="hidden-text">Actions</span>
+                </th>
+              </tr>
+            </thead>
+            <tbody>
+              {all.map(({ series: database, retention_policy: policy, name, destinations }) => {
+                const matching = statistics.filter(row => row.database === database && row.name === name)
+                const sum = (key: string) =>
+                  formatCount(matching.reduce((sum, row) => sum + (row[key] ?? 0), 0))
+                return (
+                  <tr>
+                    <td>
+                      {database}.{policy}
+                    </td>
+                    <td>{name}</td>
+                    <td>{[].concat(destinations).join(', ')}</td>
+                    <td class="n">{sum('pointsWritten')}</td>
+                    <td class="n">{sum('pointsDropped')}</td>
+                    <td class="n">{sum('writeFailures')}</td>
+                    <td class="actions">
+                      <DropButton
+                        kind="subscription"
+                        target={name}
+                        onClick={() =>
+                          confirmAndRun(
+                            'Drop subscription?',
+                            `DROP SUBSCRIPTION ${quoteIdent(name)} ON ${quoteIdent(database)}.${quoteIdent(policy)}`,
+                            { onSuccess: load },
+                          )
+                        }
+                      />
+                    </td>
+                  </tr>
+                )
+              })}
+            </tbody>
+          </table>
+        </div>
+      )}
+      <Form
+        label="Create subscription"
+        onSubmit={({ source, name, to }) =>
+          confirmAndRun(
+            'Create subscription?',
+            `CREATE SUBSCRIPTION ${quoteIdent(name)} ON ${source} DESTINATIONS ALL ${quoteString(to)}`,
+            { onSuccess: load },
+          )
+        }
+      >
+        <select name="source" required aria-label="New subscription database and retention policy">
+          {sources.map(({ database, name }) => (
+            <option value={`${quoteIdent(database)}.${quoteIdent(name)}`}>
+              {database}.{name}
+            </option>
+          ))}
+        </select>
+        <input name="name" required placeholder="name" aria-label="New subscription name" />
+        <input
+          name="to"
+          required
+          placeholder="http://host:8086"
+          aria-label="Destination URL"
+          pattern="(https?|udp)://.+:\d+"
+        />
+      </Form>
+    </section>
+  )
 }
 
-const PRIVILEGES: Record<string, [boolean, boolean]> = { 'READ': [true, false], 'WRITE': [false, true], 'ALL PRIVILEGES': [true, true], 'ALL': [true, true] }
+const PRIVILEGES: Record<string, [boolean, boolean]> = {
+  'READ': [true, false],
+  'WRITE': [false, true],
+  'ALL PRIVILEGES': [true, true],
+  'ALL': [true, true],
+}
 
 function Users() {
   const [users, load] = useRows(async () => {
     const all = await queryRows('SHOW USERS')
-    return Promise.all(all.map(async row => {
-      const grants = row.admin ? [] : await queryRows('SHOW GRANTS FOR ' + quoteIdent(row.user))
-      return { ...row, privileges: Object.fromEntries(grants.map(grant => [grant.database, grant.privilege])) }
-    }))
+    return Promise.all(
+      all.map(async row => {
+        const grants = row.admin ? [] : await queryRows('SHOW GRANTS FOR ' + quoteIdent(row.user))
+        return {
+          ...row,
+          privileges: Object.fromEntries(grants.map(grant => [grant.database, grant.privilege])),
+        }
+      }),
+    )
   })
   const names = databases.value ?? []
   async function setPrivilege(user: string, database: string, [reads, writes]: [boolean, boolean]) {
     const privilege = reads && writes ? 'ALL' : reads ? 'READ' : 'WRITE'
-    const statement = reads || writes ? `GRANT ${privilege} ON ${quoteIdent(database)} TO ${quoteIdent(user)}` : `REVOKE ALL ON ${quoteIdent(database)} FROM ${quoteIdent(user)}`
+    const statement =
+      reads || writes
+        ? `GRANT ${privilege} ON ${quoteIdent(database)} TO ${quoteIdent(user)}`
+        : `REVOKE ALL ON ${quoteIdent(database)} FROM ${quoteIdent(user)}`
     await confirmAndRun('Change privileges?', statement)
     load()
   }
-  return <section>
-    <h2>Users {!session.value!.users && <small>Authentication is disabled ([http] auth-enabled = false)</small>}</h2>
-    {users.length > 0 && <div class="wide"><table>
-      <thead><tr><th>user</th><th>Admin</th>{names.map(name => <th>{name}</th>)}<th><span class="hidden-text">Actions</span></th></tr></thead>
-      <tbody>{users.map(({ user, admin, privileges }) => <tr key={user}>
-        <td><b>{user}</b></td>
-        <td><input type="checkbox" checked={admin} disabled={!canModify.value} aria-label={`${user} is an admin`} onClick={event => {
-          event.preventDefault()
-          confirmAndRun('Change privileges?', admin ? `REVOKE ALL PRIVILEGES FROM ${quoteIdent(user)}` : `GRANT ALL PRIVILEGES TO ${quoteIdent(user)}`, { onSuccess: load })
-        }} /></td>
-        {names.map(name => {
-          const [reads, writes] = PRIVILEGES[privileges[name]] ?? [false, false]
-          if (admin) return <td class="dim">all</td>
-          return <td class="privileges">
-            <label class="tick"><input type="checkbox" checked={reads} disabled={!canModify.value} aria-label={`${user} can read ${name}`}
-              onClick={event => { event.preventDefault(); setPrivilege(user, name, [!reads, writes]) }} />read</label>
-            <label class="tick"><input type="checkbox" checked={writes} disabled={!canModify.value} aria-label={`${user} can write to ${name}`}
-              onClick={event => { event.preventDefault(); setPrivilege(user, name, [reads, !writes]) }} />write</label>
-          </td>
-        })}
-        <td class="actions"><DropButton kind="user" target={user} onClick={() => confirmAndRun('Drop user?', `DROP USER ${quoteIdent(user)}`, { name: user, onSuccess: load })} /></td>
-      </tr>)}</tbody>
-    </table></div>}
-    <Form label="Create user" onSubmit={({ name, password, admin }) =>
-      confirmAndRun('Create user?', `CREATE USER ${quoteIdent(name)} WITH PASSWORD ${quoteString(password)}${admin ? ' WITH ALL PRIVILEGES' : ''}`, { onSuccess: load })}>
-      <input name="name" required placeholder="name" aria-label="New user name" autocomplete="off" />
-      <input name="password" type="password" required placeholder="password" aria-label="New user password" autocomplete="new-password" />
-      <label class="tick"><input type="checkbox" name="admin" /> Admin</label>
-    </Form>
-    {users.length > 0 && <Form label="Change password" onSubmit={({ name, password }) => confirmAndRun('Change password?', `SET PASSWORD FOR ${quoteIdent(name)} = ${quoteString(password)}`)}>
-      <select name="name" aria-label="User whose password to change">{users.map(({ user }) => <option>{user}</option>)}</select>
-      <input name="password" type="password" required placeholder="new password" aria-label="New password" autocomplete="new-password" />
-    </Form>}
-  </section>
+  return (
+    <section>
+      <h2>
+        Users{' '}
+        {!session.value!.users && <small>Authentication is disabled ([http] auth-enabled = false)</small>}
+      </h2>
+      {users.length > 0 && (
+        <div class="wide">
+          <table>
+            <thead>
+              <tr>
+                <th>User</th>
+                <th>Admin</th>
+                {names.map(name => (
+                  <th>{name}</th>
+                ))}
+                <th>
+                  <span class="hidden-text">Actions</span>
+                </th>
+              </tr>
+            </thead>
+            <tbody>
+              {users.map(({ user, admin, privileges }) => (
+                <tr key={user}>
+                  <td>
+                    <b>{user}</b>
+                  </td>
+                  <td>
+                    <input
+                      type="checkbox"
+                      checked={admin}
+                      disabled={!canModify.value}
+                      aria-label={`${user} is an admin`}
+                      onClick={event => {
+                        event.preventDefault()
+                        confirmAndRun(
+                          'Change privileges?',
+                          admin
+                            ? `REVOKE ALL PRIVILEGES FROM ${quoteIdent(user)}`
+                            : `GRANT ALL PRIVILEGES TO ${quoteIdent(user)}`,
+                          { onSuccess: load },
+                        )
+                      }}
+                    />
+                  </td>
+                  {names.map(name => {
+                    const [reads, writes] = PRIVILEGES[privileges[name]] ?? [false, false]
+                    if (admin) return <td class="dim">all</td>
+                    return (
+                      <td class="privileges">
+                        <label class="tick">
+                          <input
+                            type="checkbox"
+                            checked={reads}
+                            disabled={!canModify.value}
+                            aria-label={`${user} can read ${name}`}
+                            onClick={event => {
+                              event.preventDefault()
+                              setPrivilege(user, name, [!reads, writes])
+                            }}
+                          />
+                          read
+                        </label>
+                        <label class="tick">
+                          <input
+                            type="checkbox"
+                            checked={writes}
+                            disabled={!canModify.value}
+                            aria-label={`${user} can write to ${name}`}
+                            onClick={event => {
+                              event.preventDefault()
+                              setPrivilege(user, name, [reads, !writes])
+                            }}
+                          />
+                          write
+                        </label>
+                      </td>
+                    )
+                  })}
+                  <td class="actions">
+                    <DropButton
+                      kind="user"
+                      target={user}
+                      onClick={() =>
+                        confirmAndRun('Drop user?', `DROP USER ${quoteIdent(user)}`, {
+                          name: user,
+                          onSuccess: load,
+                        })
+                      }
+                    />
+                  </td>
+                </tr>
+              ))}
+            </tbody>
+          </table>
+        </div>
+      )}
+      <Form
+        label="Create user"
+        onSubmit={({ name, password, admin }) =>
+          confirmAndRun(
+            'Create user?',
+            `CREATE USER ${quoteIdent(name)} WITH PASSWORD ${quoteString(password)}${admin ? ' WITH ALL PRIVILEGES' : ''}`,
+            { onSuccess: load },
+          )
+        }
+      >
+        <input name="name" required placeholder="name" aria-label="New user name" autocomplete="off" />
+        <input
+          name="password"
+          type="password"
+          required
+          placeholder="password"
+          aria-label="New user password"
+          autocomplete="new-password"
+        />
+        <label class="tick">
+          <input type="checkbox" name="admin" /> Admin
+        </label>
+      </Form>
+      {users.length > 0 && (
+        <Form
+          label="Change password"
+          onSubmit={({ name, password }) =>
+            confirmAndRun(
+              'Change password?',
+              `SET PASSWORD FOR ${quoteIdent(name)} = ${quoteString(password)}`,
+            )
+          }
+        >
+          <select name="name" aria-label="User whose password to change">
+            {users.map(({ user }) => (
+              <option>{user}</option>
+            ))}
+          </select>
+          <input
+            name="password"
+            type="password"
+            required
+            placeholder="new password"
+            aria-label="New password"
+            autocomplete="new-password"
+          />
+        </Form>
+      )}
+    </section>
+  )
 }

@@ -15,15 +15,28 @@ const RUNNING_POLL_INTERVAL_MS = 1000
 const TOP_QUERIES_POLL_INTERVAL_MS = 5000
 
 export function Queries() {
-  return <div class="page">
-    <header><h1>Queries</h1></header>
-    {(session.value?.admin || readableDatabase()) && <RunningQueries />}
-    {session.value?.admin && <TopQueries />}
-    <QueryHistory />
-  </div>
+  return (
+    <div class="page">
+      <header>
+        <h1>Queries</h1>
+      </header>
+      {(session.value?.admin || readableDatabase()) && <RunningQueries />}
+      {session.value?.admin && <TopQueries />}
+      <QueryHistory />
+    </div>
+  )
 }
 
-type Query = { id: number; host: string; text: string; database: string; ms: number; memory: number; isKilled: boolean; lastSeen: number }
+type Query = {
+  id: number
+  host: string
+  text: string
+  database: string
+  ms: number
+  memory: number
+  isKilled: boolean
+  lastSeen: number
+}
 
 /** SHOW QUERIES needs READ on the request's database, although it lists the queries of all databases. */
 const readableDatabase = () => databases.value?.find(db => hasPrivilege('READ', db))
@@ -31,12 +44,33 @@ const readableDatabase = () => databases.value?.find(db => hasPrivilege('READ', 
 /** Lists running queries. Memory usage is available only to admins. */
 async function runningQueries(): Promise<Omit<Query, 'lastSeen'>[]> {
   if (session.value?.admin) {
-    const all = await fromAllNodes<{ id: number; text: string; database: string; ns: number; memory: number; killed: boolean }>('queries')
-    return all.map(({ id, text, database, ns, memory, killed, node }) => ({ id, text, database, memory, ms: ns / 1e6, isKilled: killed, host: node.host }))
+    const all = await fromAllNodes<{
+      id: number
+      text: string
+      database: string
+      ns: number
+      memory: number
+      killed: boolean
+    }>('queries')
+    return all.map(({ id, text, database, ns, memory, killed, node }) => ({
+      id,
+      text,
+      database,
+      memory,
+      ms: ns / 1e6,
+      isKilled: killed,
+      host: node.host,
+    }))
   }
   const result = await query('SHOW QUERIES', { db: readableDatabase(), skipsQueue: true })
   return records(result).map(row => ({
-    id: row.qid, host: row.tcp_host ?? '', text: row.query, database: row.database, ms: durationMs(row.duration), memory: 0, isKilled: row.status === 'killed',
+    id: row.qid,
+    host: row.tcp_host ?? '',
+    text: row.query,
+    database: row.database,
+    ms: durationMs(row.duration),
+    memory: 0,
+    isKilled: row.status === 'killed',
   }))
 }
 
@@ -47,7 +81,9 @@ function RunningQueries() {
   usePolling(RUNNING_POLL_INTERVAL_MS, async () => {
     try {
       const now = Date.now()
-      const running = (await runningQueries()).filter(({ text }) => text && text !== 'SHOW QUERIES').map(entry => ({ ...entry, seen: now }))
+      const running = (await runningQueries())
+        .filter(({ text }) => text && text !== 'SHOW QUERIES')
+        .map(entry => ({ ...entry, lastSeen: now }))
       const isSame = (a: Query, b: Query) => a.id === b.id && a.host === b.host
       const retained = previous.current
         .map(old => running.find(entry => isSame(entry, old)) ?? old)
@@ -63,37 +99,101 @@ function RunningQueries() {
   async function killQuery({ id, host, text: statement }: Query) {
     const kill = `KILL QUERY ${id}` + (session.value!.nodes > 1 ? ` ON ${JSON.stringify(host)}` : '')
     if (!(await askConfirmation('Kill query?', `${kill}\n\n-- ${statement}`))) return
-    await query(kill, { skipsQueue: true }).then(() => showToast(`Query ${id} killed`), error => showToast(error.message))
+    await query(kill, { skipsQueue: true }).then(
+      () => showToast(`Query ${id} killed`),
+      error => showToast(error.message),
+    )
   }
-  return <section>
-    <h2>Running queries</h2>
-    {error && <p class="error" role="alert">{error}</p>}
-    {!visible.length ? <p class="dim">No running queries.</p> : <div class="wide"><table>
-      <thead><tr><th class="n">Duration</th>{session.value!.nodes > 1 && <th>node</th>}<th>database</th><th class="n">memory</th><th>query</th><th><span class="hidden-text">Actions</span></th></tr></thead>
-      <tbody>{visible.map(entry => <tr key={entry.host + entry.id} class={entry.lastSeen < newest || entry.isKilled ? 'off' : ''}>
-        <td class="n">{formatDuration(entry.ms)}</td>{session.value!.nodes > 1 && <td>{entry.host}</td>}<td>{entry.database}</td><td class="n">{entry.memory ? formatBytes(entry.memory) : '–'}</td>
-        <td class="statement"><code>{entry.text}</code></td>
-        <td class="actions"><Actions q={entry.text} db={entry.database} />
-          {session.value!.admin && canModify.value && <button class="ghost bad" disabled={entry.lastSeen < newest || entry.isKilled} onClick={() => killQuery(entry)}>Kill query</button>}</td>
-      </tr>)}</tbody>
-    </table></div>}
-  </section>
+  return (
+    <section>
+      <h2>Running queries</h2>
+      {error && (
+        <p class="error" role="alert">
+          {error}
+        </p>
+      )}
+      {!visible.length ? (
+        <p class="dim">No running queries.</p>
+      ) : (
+        <div class="wide">
+          <table>
+            <thead>
+              <tr>
+                <th class="n">Duration</th>
+                {session.value!.nodes > 1 && <th>Node</th>}
+                <th>Database</th>
+                <th class="n">Memory</th>
+                <th>Query</th>
+                <th>
+                  <span class="hidden-text">Actions</span>
+                </th>
+              </tr>
+            </thead>
+            <tbody>
+              {visible.map(entry => (
+                <tr
+                  key={entry.host + entry.id}
+                  class={entry.lastSeen < newest || entry.isKilled ? 'off' : ''}
+                >
+                  <td class="n">{formatDuration(entry.ms)}</td>
+                  {session.value!.nodes > 1 && <td>{entry.host}</td>}
+                  <td>{entry.database}</td>
+                  <td class="n">{entry.memory ? formatBytes(entry.memory) : '–'}</td>
+                  <td class="statement">
+                    <code>{entry.text}</code>
+                  </td>
+                  <td class="actions">
+                    <Actions q={entry.text} db={entry.database} />
+                    {session.value!.admin && canModify.value && (
+                      <button
+                        class="ghost bad"
+                        disabled={entry.lastSeen < newest || entry.isKilled}
+                        onClick={() => killQuery(entry)}
+                      >
+                        Kill query
+                      </button>
+                    )}
+                  </td>
+                </tr>
+              ))}
+            </tbody>
+          </table>
+        </div>
+      )}
+    </section>
+  )
 }
 
-const Actions = ({ q, db, rp }: { q: string; db: string; rp?: string }) => <>
-  <OpenQuery q={q} db={db} rp={rp} />
-  <button class="ghost" onClick={() => copyToClipboard(q, 'Query')}>Copy</button>
-</>
+const Actions = ({ q, db, rp }: { q: string; db: string; rp?: string }) => (
+  <>
+    <OpenQuery q={q} db={db} rp={rp} />
+    <button class="ghost" onClick={() => copyToClipboard(q, 'Query')}>
+      Copy
+    </button>
+  </>
+)
 
 type Statement = {
-  text: string; database: string; calls: number; errors: number; total_ns: number; longest_ns: number; memory: number; last: number
-  mean_ns: number; node?: NodeResponse<unknown>
+  text: string
+  database: string
+  calls: number
+  errors: number
+  total_ns: number
+  longest_ns: number
+  memory: number
+  last: number
+  mean_ns: number
+  node?: NodeResponse<unknown>
   /** The slowest run, including the literals that are stripped from `text`. */
   example?: { q: string; rp: string } | null
 }
 const COLUMNS: [keyof Statement, string, (value: any) => string][] = [
-  ['calls', 'Calls', formatCount], ['mean_ns', 'Mean', ns => formatDuration(ns / 1e6)], ['longest_ns', 'Max', ns => formatDuration(ns / 1e6)],
-  ['total_ns', 'Total', ns => formatDuration(ns / 1e6)], ['memory', 'Memory', formatBytes], ['errors', 'Errors', formatCount],
+  ['calls', 'Calls', formatCount],
+  ['mean_ns', 'Mean', ns => formatDuration(ns / 1e6)],
+  ['longest_ns', 'Max', ns => formatDuration(ns / 1e6)],
+  ['total_ns', 'Total', ns => formatDuration(ns / 1e6)],
+  ['memory', 'Memory', formatBytes],
+  ['errors', 'Errors', formatCount],
 ]
 
 /** Merges the statistics that different nodes report for the same statement. */
@@ -108,7 +208,8 @@ export function mergeStatements(all: Statement[]): Statement[] {
     }
     if (entry.example && (!sum.example || entry.longest_ns > sum.longest_ns)) sum.example = entry.example
     for (const column of ['calls', 'errors', 'total_ns'] as const) sum[column] += entry[column]
-    for (const column of ['longest_ns', 'memory', 'last'] as const) sum[column] = Math.max(sum[column], entry[column])
+    for (const column of ['longest_ns', 'memory', 'last'] as const)
+      sum[column] = Math.max(sum[column], entry[column])
   }
   return [...merged.values()].map(entry => ({ ...entry, mean_ns: entry.total_ns / entry.calls }))
 }
@@ -116,38 +217,108 @@ export function mergeStatements(all: Statement[]): Statement[] {
 function TopQueries() {
   const [all, setAll] = useState<Statement[]>([])
   const [sortColumn, setSortColumn] = useState<keyof Statement>('total_ns')
-  usePolling(TOP_QUERIES_POLL_INTERVAL_MS, () => fromAllNodes<Statement>('statements').then(found => setAll(mergeStatements(found)), () => {}))
+  usePolling(TOP_QUERIES_POLL_INTERVAL_MS, () =>
+    fromAllNodes<Statement>('statements').then(
+      found => setAll(mergeStatements(found)),
+      () => {},
+    ),
+  )
   const sorted = [...all].sort((a, b) => Number(b[sortColumn]) - Number(a[sortColumn])).slice(0, 100)
-  return <section>
-    <h2>Top queries <small>Since startup. Queries that differ only in their literals are grouped.</small></h2>
-    {!all.length ? <p class="dim">No queries yet.</p> : <div class="wide"><table>
-      <thead><tr>
-        {COLUMNS.map(([column, name]) => <th class="n" aria-sort={sortColumn === column ? 'descending' : undefined}>
-          <button class="sort" onClick={() => setSortColumn(column)}>{name}{sortColumn === column && ' ▾'}</button></th>)}
-        <th>database</th><th>statement</th><th><span class="hidden-text">Actions</span></th>
-      </tr></thead>
-      <tbody>{sorted.map(entry => <tr key={entry.database + entry.text}>
-        {COLUMNS.map(([column, , show]) => <td class="n">{show(entry[column])}</td>)}
-        <td>{entry.database}</td><td class="statement"><code>{entry.text}</code></td>
-        <td class="actions">{entry.example && <Actions {...entry.example} db={entry.database} />}</td>
-      </tr>)}</tbody>
-    </table></div>}
-  </section>
+  return (
+    <section>
+      <h2>
+        Top queries <small>Since startup. Queries that differ only in their literals are grouped.</small>
+      </h2>
+      {!all.length ? (
+        <p class="dim">No queries yet.</p>
+      ) : (
+        <div class="wide">
+          <table>
+            <thead>
+              <tr>
+                {COLUMNS.map(([column, name]) => (
+                  <th class="n" aria-sort={sortColumn === column ? 'descending' : undefined}>
+                    <button class="sort" onClick={() => setSortColumn(column)}>
+                      {name}
+                      {sortColumn === column && ' ▾'}
+                    </button>
+                  </th>
+                ))}
+                <th>Database</th>
+                <th>Statement</th>
+                <th>
+                  <span class="hidden-text">Actions</span>
+                </th>
+              </tr>
+            </thead>
+            <tbody>
+              {sorted.map(entry => (
+                <tr key={entry.database + entry.text}>
+                  {COLUMNS.map(([column, , show]) => (
+                    <td class="n">{show(entry[column])}</td>
+                  ))}
+                  <td>{entry.database}</td>
+                  <td class="statement">
+                    <code>{entry.text}</code>
+                  </td>
+                  <td class="actions">
+                    {entry.example && <Actions {...entry.example} db={entry.database} />}
+                  </td>
+                </tr>
+              ))}
+            </tbody>
+          </table>
+        </div>
+      )}
+    </section>
+  )
 }
 
 function QueryHistory() {
   const [search, setSearch] = useState('')
   const visible = queryHistory.value.filter(entry => entry.q.toLowerCase().includes(search.toLowerCase()))
-  return <section>
-    <h2>History <small>Stored only in this browser</small></h2>
-    {!queryHistory.value.length ? <p class="dim">Queries that you run in Explore appear here.</p> : <>
-      <div class="bar">
-        <input type="search" aria-label="Search history" placeholder="Search" value={search} onInput={event => setSearch(event.currentTarget.value)} />
-        <span class="space" /><button class="ghost" onClick={clearHistory}>Clear history</button>
-      </div>
-      <div class="wide"><table><tbody>{visible.map(entry => <tr key={entry.at}>
-        <td>{formatTimestamp(entry.at).slice(0, 19)}</td><td>{entry.db}</td><td class="statement"><code>{entry.q}</code></td><td class="actions"><Actions q={entry.q} db={entry.db} rp={entry.rp} /></td>
-      </tr>)}</tbody></table></div>
-    </>}
-  </section>
+  return (
+    <section>
+      <h2>
+        History <small>Stored only in this browser</small>
+      </h2>
+      {!queryHistory.value.length ? (
+        <p class="dim">Queries that you run in Explore appear here.</p>
+      ) : (
+        <>
+          <div class="bar">
+            <input
+              type="search"
+              aria-label="Search history"
+              placeholder="Search"
+              value={search}
+              onInput={event => setSearch(event.currentTarget.value)}
+            />
+            <span class="space" />
+            <button class="ghost" onClick={clearHistory}>
+              Clear history
+            </button>
+          </div>
+          <div class="wide">
+            <table>
+              <tbody>
+                {visible.map(entry => (
+                  <tr key={entry.at}>
+                    <td>{formatTimestamp(entry.at).slice(0, 19)}</td>
+                    <td>{entry.db}</td>
+                    <td class="statement">
+                      <code>{entry.q}</code>
+                    </td>
+                    <td class="actions">
+                      <Actions q={entry.q} db={entry.db} rp={entry.rp} />
+                    </td>
+                  </tr>
+                ))}
+              </tbody>
+            </table>
+          </div>
+        </>
+      )}
+    </section>
+  )
 }

@@ -7,7 +7,15 @@ import { usePolling } from '../repeat'
 import { databases, hasPrivilege } from '../session'
 
 export type Draft = { db: string; policy: string; precision: string; text: string }
-type Reject = { time: string; reason: string; line: string; database: string; retention_policy: string; precision: string; sender: string }
+type Reject = {
+  time: string
+  reason: string
+  line: string
+  database: string
+  retention_policy: string
+  precision: string
+  sender: string
+}
 
 const POLL_INTERVAL_MS = 5000
 const LINES_SHOWN = 20
@@ -30,20 +38,51 @@ export function Rejects({ db, onEdit }: { db: string; onEdit(draft: Draft): void
   const [all, setAll] = useState<Reject[]>([])
   usePolling(POLL_INTERVAL_MS, () => {
     if (!databases.value?.includes(db) || !hasPrivilege('WRITE', db)) return setAll([])
-    query('SHOW REJECTS ON ' + quoteIdent(db), { hasExactTimes: true, isReadOnly: true }).then(result => setAll(records(result) as Reject[]), () => setAll([]))
+    query('SHOW REJECTS ON ' + quoteIdent(db), { hasExactTimes: true, isReadOnly: true }).then(
+      result => setAll(records(result) as Reject[]),
+      () => setAll([]),
+    )
   }, [db])
   if (!all.length) return null
   const edit = (lines: Reject[]) => {
     const [{ database, retention_policy: policy, precision }] = lines
-    const text = lines.slice(0, RETRY_LINES_MAX).map(({ line, time }) => withTimestamp(line, Date.parse(time), precision)).join('\n')
+    const text = lines
+      .slice(0, RETRY_LINES_MAX)
+      .map(({ line, time }) => withTimestamp(line, Date.parse(time), precision))
+      .join('\n')
     onEdit({ db: database, policy, precision, text })
   }
-  return <section aria-labelledby="rejected">
-    <h2 id="rejected">Rejected writes <small>Last 24 hours, grouped by reason</small></h2>
-    {groupRejects(all).map(lines => <details class="reason" key={lines[0].reason + lines[0].precision}>
-      <summary>{formatCount(lines.length)} × {lines[0].reason} <small>last seen {formatTimestamp(lines[0].time).slice(0, 19)} from {[...new Set(lines.map(({ sender }) => sender))].slice(0, 3).join(', ')}</small></summary>
-      <ul>{lines.slice(0, LINES_SHOWN).map(reject => <li><code>{reject.line}</code> <button class="link" onClick={() => edit([reject])}>Edit and retry</button></li>)}</ul>
-      {lines.length > 1 && <button class="ghost" onClick={() => edit(lines)}>Edit and retry all {formatCount(Math.min(lines.length, RETRY_LINES_MAX))}</button>}
-    </details>)}
-  </section>
+  return (
+    <section aria-labelledby="rejected">
+      <h2 id="rejected">
+        Rejected writes <small>Last 24 hours, grouped by reason</small>
+      </h2>
+      {groupRejects(all).map(lines => (
+        <details class="reason" key={lines[0].reason + lines[0].precision}>
+          <summary>
+            {formatCount(lines.length)} × {lines[0].reason}{' '}
+            <small>
+              last seen {formatTimestamp(lines[0].time).slice(0, 19)} from{' '}
+              {[...new Set(lines.map(({ sender }) => sender))].slice(0, 3).join(', ')}
+            </small>
+          </summary>
+          <ul>
+            {lines.slice(0, LINES_SHOWN).map(reject => (
+              <li>
+                <code>{reject.line}</code>{' '}
+                <button class="link" onClick={() => edit([reject])}>
+                  Edit and retry
+                </button>
+              </li>
+            ))}
+          </ul>
+          {lines.length > 1 && (
+            <button class="ghost" onClick={() => edit(lines)}>
+              Edit and retry all {formatCount(Math.min(lines.length, RETRY_LINES_MAX))}
+            </button>
+          )}
+        </details>
+      ))}
+    </section>
+  )
 }

@@ -16,12 +16,21 @@ import type { QueryRun } from './explore'
 const HOUR_MS = 3_600_000
 /** The JSON view is not virtualized, so it needs a lower limit than the table. */
 const JSON_ROWS_MAX = 2000
-const VIEWS = new Map([['chart', 'Chart'], ['table', 'Table'], ['json', 'JSON']])
+const VIEWS = new Map([
+  ['chart', 'Chart'],
+  ['table', 'Table'],
+  ['json', 'JSON'],
+])
 
 type ResultsProps = { run: QueryRun; isStale: boolean; onDownload(): void }
 
 export function Results({ run, isStale, onDownload }: ResultsProps) {
-  const { result, step, parsed, expanded: { usesPicker, usesStep } } = run
+  const {
+    result,
+    step,
+    parsed,
+    expanded: { usesPicker, usesStep },
+  } = run
   const chartData = useMemo(() => toChartData(result.series, isDark.value), [result, isDark.value])
   const selected = VIEWS.has(route.value.view) ? route.value.view : 'chart'
   const view = selected === 'chart' && !chartData ? 'table' : selected
@@ -32,62 +41,165 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
     if (usesPicker) navigate({ from: String(from), to: String(to) })
     else if (from < to) setZoom([from, to])
   }
-  const axis = chartData && (zoom ?? axisRange(parsed, [chartData.x[0] * 1000, chartData.x.at(-1)! * 1000], usesPicker, run.at))
+  const axis =
+    chartData &&
+    (zoom ?? axisRange(parsed, [chartData.x[0] * 1000, chartData.x.at(-1)! * 1000], usesPicker, run.at))
   const stats = [
-    `${formatCount(result.series.length)} series`, `${formatCount(result.rows)} rows`, formatDuration(result.ms), formatBytes(result.bytes),
-    usesStep && `${formatDuration(step * 1000)} interval`, chartData && !usesPicker && 'time picker not used',
+    `${formatCount(result.series.length)} series`,
+    `${formatCount(result.rows)} rows`,
+    formatDuration(result.ms),
+    formatBytes(result.bytes),
+    usesStep && `${formatDuration(step * 1000)} interval`,
+    chartData && !usesPicker && 'time picker not used',
     result.isTruncated && `truncated at ${formatCount(ROWS_MAX)} rows; download CSV for all rows`,
   ].filter(Boolean)
-  return <>
-    <div class="bar results">
-      <div class="tabs" role="tablist">
-        {[...VIEWS].map(([name, label]) => <button role="tab" aria-selected={view === name} disabled={name === 'chart' && !chartData}
-          onClick={() => navigate({ view: name }, 'replace')}>{label}</button>)}
+  return (
+    <>
+      <div class="bar results">
+        <div class="tabs" role="tablist">
+          {[...VIEWS].map(([name, label]) => (
+            <button
+              role="tab"
+              aria-selected={view === name}
+              disabled={name === 'chart' && !chartData}
+              onClick={() => navigate({ view: name }, 'replace')}
+            >
+              {label}
+            </button>
+          ))}
+        </div>
+        <span class="facts">
+          {isStale && 'Previous result: '}
+          {stats.join(' · ')}
+        </span>
+        {zoom && view === 'chart' && (
+          <button class="ghost" onClick={() => setZoom(null)}>
+            Reset zoom
+          </button>
+        )}
+        {axis && view === 'chart' && (
+          <ZoomControls range={usesPicker ? [run.from, run.to] : axis} onMove={setRange} />
+        )}
+        {parsed.effect === 'read' && (
+          <>
+            <RefreshPicker />
+            <button class="ghost" onClick={onDownload}>
+              CSV
+            </button>
+          </>
+        )}
       </div>
-      <span class="facts">{isStale && 'Previous result: '}{stats.join(' · ')}</span>
-      {zoom && view === 'chart' && <button class="ghost" onClick={() => setZoom(null)}>Reset zoom</button>}
-      {axis && view === 'chart' && <ZoomControls range={usesPicker ? [run.from, run.to] : axis} onMove={setRange} />}
-      {parsed.effect === 'read' && <><RefreshPicker /><button class="ghost" onClick={onDownload}>CSV</button></>}
-    </div>
-    {result.messages.map(message => <p class="notice">{message}</p>)}
-    {!result.rows ? <EmptyResult run={run} />
-      : view === 'json' ? <Json result={result} />
-      : view === 'chart' && axis ? <ChartWithLegend chartData={chartData} run={run} axis={axis} onZoom={setRange} />
-      : <Table result={result} />}
-  </>
+      {result.messages.map(message => (
+        <p class="notice">{message}</p>
+      ))}
+      {!result.rows ? (
+        <EmptyResult run={run} />
+      ) : view === 'json' ? (
+        <Json result={result} />
+      ) : view === 'chart' && axis ? (
+        <ChartWithLegend chartData={chartData} run={run} axis={axis} onZoom={setRange} />
+      ) : (
+        <Table result={result} />
+      )}
+    </>
+  )
 }
 
 function Json({ result }: { result: QueryResult }) {
   const text = useMemo(() => toJson(result.series, JSON_ROWS_MAX), [result])
-  return <>
-    <p class="dim">{result.rows > JSON_ROWS_MAX && `Showing the first ${formatCount(JSON_ROWS_MAX)} of ${formatCount(result.rows)} rows. `}
-      <button class="link" onClick={() => copyToClipboard(toJson(result.series, Infinity), 'JSON')}>Copy all as JSON</button></p>
-    <pre class="json" tabIndex={0} role="region" aria-label="Result as JSON">{text}</pre>
-  </>
+  return (
+    <>
+      <p class="dim">
+        {result.rows > JSON_ROWS_MAX &&
+          `Showing the first ${formatCount(JSON_ROWS_MAX)} of ${formatCount(result.rows)} rows. `}
+        <button class="link" onClick={() => copyToClipboard(toJson(result.series, Infinity), 'JSON')}>
+          Copy all as JSON
+        </button>
+      </p>
+      <pre class="json" tabIndex={0} role="region" aria-label="Result as JSON">
+        {text}
+      </pre>
+    </>
+  )
 }
 
 /** Buttons to pan and zoom. Touch screens need them because dragging does not zoom there. */
-function ZoomControls({ range: [from, to], onMove: show }: { range: Range; onMove(from: number, to: number): void }) {
+function ZoomControls({
+  range: [from, to],
+  onMove: show,
+}: {
+  range: Range
+  onMove(from: number, to: number): void
+}) {
   const length = to - from
-  return <div class="moves" role="group" aria-label="Pan and zoom">
-    <button class="ghost" title="Earlier" aria-label="Earlier" onClick={() => show(from - length / 2, to - length / 2)}>‹</button>
-    <button class="ghost" title="Later" aria-label="Later" onClick={() => show(from + length / 2, to + length / 2)}>›</button>
-    <button class="ghost" title="Zoom in" aria-label="Zoom in" onClick={() => show(from + length / 4, to - length / 4)}>+</button>
-    <button class="ghost" title="Zoom out" aria-label="Zoom out" onClick={() => show(from - length / 2, to + length / 2)}>−</button>
-  </div>
+  return (
+    <div class="moves" role="group" aria-label="Pan and zoom">
+      <button
+        class="ghost"
+        title="Earlier"
+        aria-label="Earlier"
+        onClick={() => show(from - length / 2, to - length / 2)}
+      >
+        ‹
+      </button>
+      <button
+        class="ghost"
+        title="Later"
+        aria-label="Later"
+        onClick={() => show(from + length / 2, to + length / 2)}
+      >
+        ›
+      </button>
+      <button
+        class="ghost"
+        title="Zoom in"
+        aria-label="Zoom in"
+        onClick={() => show(from + length / 4, to - length / 4)}
+      >
+        +
+      </button>
+      <button
+        class="ghost"
+        title="Zoom out"
+        aria-label="Zoom out"
+        onClick={() => show(from - length / 2, to + length / 2)}
+      >
+        −
+      </button>
+    </div>
+  )
 }
 
-type ChartWithLegendProps = { chartData: ChartData; run: QueryRun; axis: Range; onZoom(from: number, to: number): void }
+type ChartWithLegendProps = {
+  chartData: ChartData
+  run: QueryRun
+  axis: Range
+  onZoom(from: number, to: number): void
+}
 
 function ChartWithLegend({ chartData, run, axis, onZoom }: ChartWithLegendProps) {
   // Lines are hidden by name, so that they stay hidden when the result is refreshed.
   const [hidden, setHidden] = useState<string[]>([])
   const [focus, setFocus] = useState<number | null>(null)
   const { lines, x } = chartData
-  const names = useMemo(() => lines.map(({ label }, at) => `${lines.slice(0, at).filter(other => other.label === label).length} ${label}`), [lines])
-  const hiddenIndexes = useMemo(() => new Set(names.flatMap((name, at) => (hidden.includes(name) ? [at] : []))), [names, hidden])
-  const order = useMemo(() => lines.map((_, at) => at).sort((a, b) => (lines[b].last ?? -Infinity) - (lines[a].last ?? -Infinity)), [lines])
-  const isLastWindowPartial = run.expanded.usesStep && x.length > 0 && (x[x.length - 1] + run.step) * 1000 > run.to
+  const names = useMemo(
+    () =>
+      lines.map(
+        ({ label }, at) => `${lines.slice(0, at).filter(other => other.label === label).length} ${label}`,
+      ),
+    [lines],
+  )
+  const hiddenIndexes = useMemo(
+    () => new Set(names.flatMap((name, at) => (hidden.includes(name) ? [at] : []))),
+    [names, hidden],
+  )
+  const order = useMemo(
+    () =>
+      lines.map((_, at) => at).sort((a, b) => (lines[b].last ?? -Infinity) - (lines[a].last ?? -Infinity)),
+    [lines],
+  )
+  const isLastWindowPartial =
+    run.expanded.usesStep && x.length > 0 && (x[x.length - 1] + run.step) * 1000 > run.to
 
   /** A click isolates a line, or shows all lines if it is already isolated. Ctrl-click toggles one line. */
   const toggle = (at: number, togglesOne: boolean) => {
@@ -101,24 +213,68 @@ function ChartWithLegend({ chartData, run, axis, onZoom }: ChartWithLegendProps)
     }
     setHidden([...next].map(at => names[at]))
   }
-  return <>
-    <Chart x={x} lines={lines} hidden={hiddenIndexes} focus={focus} range={[axis[0] / 1000, axis[1] / 1000]} isLastWindowPartial={isLastWindowPartial} height={innerWidth < 700 ? 240 : 330}
-      onZoom={onZoom} />
-    {chartData.omitted > 0 && <p class="notice">Showing the {lines.length} series with the highest last values; {formatCount(chartData.omitted)} more are in the table.</p>}
-    <div class="scroll legend" tabIndex={0} role="region" aria-label="Series">
-      <table>
-        <thead><tr><th>Series <small>Click to isolate, Ctrl-click to toggle</small></th><th>last</th><th>min</th><th>mean</th><th>max</th></tr></thead>
-        <tbody>{order.map(at => {
-          const line = lines[at]
-          return <tr key={at} class={hiddenIndexes.has(at) ? 'off' : ''} onMouseEnter={() => setFocus(at)} onMouseLeave={() => setFocus(null)}>
-            <td><button class="name" aria-pressed={!hiddenIndexes.has(at)} onClick={event => toggle(at, event.ctrlKey || event.metaKey)}>
-              <i style={{ background: line.color }} />{line.label}</button></td>
-            {[line.last, line.min, line.mean, line.max].map(value => <td>{formatNumber(value)}</td>)}
-          </tr>
-        })}</tbody>
-      </table>
-    </div>
-  </>
+  return (
+    <>
+      <Chart
+        x={x}
+        lines={lines}
+        hidden={hiddenIndexes}
+        focus={focus}
+        range={[axis[0] / 1000, axis[1] / 1000]}
+        isLastWindowPartial={isLastWindowPartial}
+        height={innerWidth < 700 ? 240 : 330}
+        onZoom={onZoom}
+      />
+      {chartData.omitted > 0 && (
+        <p class="notice">
+          Showing the {lines.length} series with the highest last values; {formatCount(chartData.omitted)}{' '}
+          more are in the table.
+        </p>
+      )}
+      <div class="scroll legend" tabIndex={0} role="region" aria-label="Series">
+        <table>
+          <thead>
+            <tr>
+              <th>
+                Series <small>Click to isolate, Ctrl-click to toggle</small>
+              </th>
+              <th>Last</th>
+              <th>Min</th>
+              <th>Mean</th>
+              <th>Max</th>
+            </tr>
+          </thead>
+          <tbody>
+            {order.map(at => {
+              const line = lines[at]
+              return (
+                <tr
+                  key={at}
+                  class={hiddenIndexes.has(at) ? 'off' : ''}
+                  onMouseEnter={() => setFocus(at)}
+                  onMouseLeave={() => setFocus(null)}
+                >
+                  <td>
+                    <button
+                      class="name"
+                      aria-pressed={!hiddenIndexes.has(at)}
+                      onClick={event => toggle(at, event.ctrlKey || event.metaKey)}
+                    >
+                      <i style={{ background: line.color }} />
+                      {line.label}
+                    </button>
+                  </td>
+                  {[line.last, line.min, line.mean, line.max].map(value => (
+                    <td>{formatNumber(value)}</td>
+                  ))}
+                </tr>
+              )
+            })}
+          </tbody>
+        </table>
+      </div>
+    </>
+  )
 }
 
 /** Explains an empty result by looking up the measurement's newest point. */
@@ -126,14 +282,37 @@ function EmptyResult({ run: { db, rp, parsed, expanded } }: { run: QueryRun }) {
   const [newest, setNewest] = useState<string | number | null | undefined>(undefined)
   const measurement = parsed.source
   useMemo(() => {
-    if (measurement) query(`SELECT * FROM ${measurement} ORDER BY time DESC LIMIT 1`, { db, rp, isReadOnly: true })
-      .then(result => setNewest((result.series[0]?.values[0][0] ?? null) as number | null), () => {})
+    if (measurement)
+      query(`SELECT * FROM ${measurement} ORDER BY time DESC LIMIT 1`, { db, rp, isReadOnly: true }).then(
+        result => setNewest((result.series[0]?.values[0][0] ?? null) as number | null),
+        () => {},
+      )
   }, [measurement])
   if (!measurement) return <p class="dim">Statement executed. No rows returned.</p>
-  return <div class="empty">
-    <h2>No data in this time range</h2>
-    {newest === null && <><p>{measurement} has no points in this retention policy.</p><OtherPolicies db={db} rp={rp} /></>}
-    {newest && <p>The newest point in {measurement} is at {formatTimestamp(newest)}. {expanded.usesPicker && <button class="link"
-      onClick={() => navigate({ from: String(toEpochMs(newest) - HOUR_MS), to: String(toEpochMs(newest) + 1000) })}>Show the preceding hour</button>}</p>}
-  </div>
+  return (
+    <div class="empty">
+      <h2>No data in this time range</h2>
+      {newest === null && (
+        <>
+          <p>{measurement} has no points in this retention policy.</p>
+          <OtherPolicies db={db} rp={rp} />
+        </>
+      )}
+      {newest && (
+        <p>
+          The newest point in {measurement} is at {formatTimestamp(newest)}.{' '}
+          {expanded.usesPicker && (
+            <button
+              class="link"
+              onClick={() =>
+                navigate({ from: String(toEpochMs(newest) - HOUR_MS), to: String(toEpochMs(newest) + 1000) })
+              }
+            >
+              Show the preceding hour
+            </button>
+          )}
+        </p>
+      )}
+    </div>
+  )
 }

@@ -13,15 +13,32 @@ import { chartQuery, describe, clearSchemaCache } from '../schema'
 import { databases, loadDatabases, hasPrivilege, session, showToast } from '../session'
 import { type Draft, Rejects } from './rejects'
 
-const PRECISIONS: [string, string][] = [['ns', 'nanoseconds'], ['u', 'microseconds'], ['ms', 'milliseconds'], ['s', 'seconds'], ['m', 'minutes'], ['h', 'hours']]
+const PRECISIONS: [string, string][] = [
+  ['ns', 'nanoseconds'],
+  ['u', 'microseconds'],
+  ['ms', 'milliseconds'],
+  ['s', 'seconds'],
+  ['m', 'minutes'],
+  ['h', 'hours'],
+]
 const INVALID_LINES_SHOWN = 20
 
 /** Generates one hour of temperatures for three cities. */
 function sampleData(): string {
-  const cities: [string, number][] = [['Oslo', 4], ['Lisbon', 17], ['Nairobi', 24]]
+  const cities: [string, number][] = [
+    ['Oslo', 4],
+    ['Lisbon', 17],
+    ['Nairobi', 24],
+  ]
   const now = Date.now()
-  return Array.from({ length: 61 }, (_, at) => 60 - at).flatMap(minute => cities.map(([city, baseline]) =>
-    `weather,city=${city} temperature=${(baseline + 3 * Math.sin(minute / 9 + baseline) + Math.random()).toFixed(1)} ${now - minute * 60_000}`)).join('\n')
+  return Array.from({ length: 61 }, (_, at) => 60 - at)
+    .flatMap(minute =>
+      cities.map(
+        ([city, baseline]) =>
+          `weather,city=${city} temperature=${(baseline + 3 * Math.sin(minute / 9 + baseline) + Math.random()).toFixed(1)} ${now - minute * 60_000}`,
+      ),
+    )
+    .join('\n')
 }
 
 async function writeLines(lines: string, { db, policy }: Target, precision: string) {
@@ -37,7 +54,10 @@ async function ensureDatabase(db: string): Promise<boolean> {
   if (!databases.value?.includes(db)) await loadDatabases()
   // Only admins can create databases. For other users, the write itself returns the error.
   if (databases.value?.includes(db) || !session.value?.admin) return true
-  if (!(await askConfirmation(`Database ${db} does not exist. Create it?`, 'CREATE DATABASE ' + quoteIdent(db)))) return false
+  if (
+    !(await askConfirmation(`Database ${db} does not exist. Create it?`, 'CREATE DATABASE ' + quoteIdent(db)))
+  )
+    return false
   await createDatabase(db)
   return true
 }
@@ -72,10 +92,21 @@ export function Write({ isOnboarding }: { isOnboarding?: boolean }) {
   }
   /** Opens the first measurement that was written in Explore and plots its first field. */
   async function plotFirstField() {
-    const name = /^\s*((?:\\.|[^\\, ])+)/m.exec(text.replace(/^\s*(#.*)?\n/gm, ''))![1].replace(/\\(.)/g, '$1')
+    const name = /^\s*((?:\\.|[^\\, ])+)/m
+      .exec(text.replace(/^\s*(#.*)?\n/gm, ''))![1]
+      .replace(/\\(.)/g, '$1')
     const { fields, tags } = (await describe(db, policy, [name]))[name]
     const [field, type] = Object.entries(fields)[0] ?? []
-    if (field) navigate({ page: 'explore', db, rp: policy, from: 'now-1h', to: 'now', view: 'chart', q: chartQuery(name, field, type, tags.slice(0, 1)) })
+    if (field)
+      navigate({
+        page: 'explore',
+        db,
+        rp: policy,
+        from: 'now-1h',
+        to: 'now',
+        view: 'chart',
+        q: chartQuery(name, field, type, tags.slice(0, 1)),
+      })
   }
 
   const loadDraft = (draft: Draft) => {
@@ -86,29 +117,82 @@ export function Write({ isOnboarding }: { isOnboarding?: boolean }) {
     scrollTo({ top: 0 })
   }
 
-  return <div class="page narrow">
-    <header><h1>{isOnboarding ? 'No data yet' : 'Write'}</h1></header>
-    {isOnboarding && <p class="lead">This sample has temperatures for three cities, in line protocol: <code>measurement,tag=value field=value time</code>.
-      Write it to see your first chart.</p>}
-    <div class="bar">
-      <label class="choice">Database <input value={db} list="databases" onInput={event => { setDb(event.currentTarget.value); setPolicy('') }} /></label>
-      <PolicyPicker db={db} rp={policy} onChange={setPolicy} />
-      <datalist id="databases">{databases.value?.map(name => <option value={name} />)}</datalist>
-      <label class="choice">Precision <select value={precision} onChange={event => setPrecision(event.currentTarget.value)}>
-        {PRECISIONS.map(([value, name]) => <option value={value}>{name}</option>)}</select></label>
+  return (
+    <div class="page narrow">
+      <header>
+        <h1>{isOnboarding ? 'No data yet' : 'Write'}</h1>
+      </header>
+      {isOnboarding && (
+        <p class="lead">
+          This sample has temperatures for three cities, in line protocol:{' '}
+          <code>measurement,tag=value field=value time</code>. Write it to see your first chart.
+        </p>
+      )}
+      <div class="bar">
+        <label class="choice">
+          Database{' '}
+          <input
+            value={db}
+            list="databases"
+            onInput={event => {
+              setDb(event.currentTarget.value)
+              setPolicy('')
+            }}
+          />
+        </label>
+        <PolicyPicker db={db} rp={policy} onChange={setPolicy} />
+        <datalist id="databases">
+          {databases.value?.map(name => (
+            <option value={name} />
+          ))}
+        </datalist>
+        <label class="choice">
+          Precision{' '}
+          <select value={precision} onChange={event => setPrecision(event.currentTarget.value)}>
+            {PRECISIONS.map(([value, name]) => (
+              <option value={value}>{name}</option>
+            ))}
+          </select>
+        </label>
+      </div>
+      <textarea
+        rows={10}
+        spellcheck={false}
+        aria-label="Points in line protocol"
+        placeholder="weather,city=Oslo temperature=4.2"
+        value={text}
+        onInput={event => setText(event.currentTarget.value)}
+      />
+      {invalid.length > 0 && (
+        <div class="notice" role="status">
+          <b>{invalid.length === 1 ? 'Invalid line' : `${formatCount(invalid.length)} invalid lines`}</b>
+          <ul>
+            {invalid.slice(0, INVALID_LINES_SHOWN).map(({ line, reason }) => (
+              <li>
+                Line {line}: {reason}
+              </li>
+            ))}
+          </ul>
+        </div>
+      )}
+      {error && (
+        <p class="error" role="alert">
+          {error}
+        </p>
+      )}
+      <p>
+        <button class="main big" onClick={write} disabled={!text.trim() || !db || isBusy}>
+          {isOnboarding ? 'Write sample data' : hasPrivilege('READ', db) ? 'Write and explore' : 'Write'}
+        </button>
+      </p>
+      {!isOnboarding && <Rejects db={db} onEdit={loadDraft} />}
+      <FileImport db={db} policy={policy} precision={precision} isOnboarding={isOnboarding} />
+      <details open={isOnboarding}>
+        <summary>Write from curl or Telegraf</summary>
+        <pre tabIndex={0}>{clientExamples(db)}</pre>
+      </details>
     </div>
-    <textarea rows={10} spellcheck={false} aria-label="Points in line protocol" placeholder="weather,city=Oslo temperature=4.2" value={text}
-      onInput={event => setText(event.currentTarget.value)} />
-    {invalid.length > 0 && <div class="notice" role="status">
-      <b>{invalid.length === 1 ? 'Invalid line' : `${formatCount(invalid.length)} invalid lines`}</b>
-      <ul>{invalid.slice(0, INVALID_LINES_SHOWN).map(({ line, reason }) => <li>Line {line}: {reason}</li>)}</ul>
-    </div>}
-    {error && <p class="error" role="alert">{error}</p>}
-    <p><button class="main big" onClick={write} disabled={!text.trim() || !db || isBusy}>{isOnboarding ? 'Write sample data' : hasPrivilege('READ', db) ? 'Write and explore' : 'Write'}</button></p>
-    {!isOnboarding && <Rejects db={db} onEdit={loadDraft} />}
-    <FileImport db={db} policy={policy} precision={precision} isOnboarding={isOnboarding} />
-    <details open={isOnboarding}><summary>Write from curl or Telegraf</summary><pre tabIndex={0}>{clientExamples(db)}</pre></details>
-  </div>
+  )
 }
 
 function clientExamples(db: string): string {
@@ -129,7 +213,12 @@ type Progress = { name: string; read: number; size: number; isDone: boolean; rej
 const importProgress = signal<Progress | null>(null)
 const importError = signal('')
 
-function FileImport({ db, policy, precision, isOnboarding }: Target & { precision: string; isOnboarding?: boolean }) {
+function FileImport({
+  db,
+  policy,
+  precision,
+  isOnboarding,
+}: Target & { precision: string; isOnboarding?: boolean }) {
   const [isDragOver, setDragOver] = useState(false)
   const [progress, error] = [importProgress.value, importError.value]
   const setProgress = (progress: Progress | null) => void (importProgress.value = progress)
@@ -150,16 +239,24 @@ function FileImport({ db, policy, precision, isOnboarding }: Target & { precisio
         const batches = parser.read(text)
         const statements = parser.statements.slice(executedCount)
         if (statements.length) {
-          if (!(await askConfirmation(`Run the statements in ${file.name} before importing?`, statements.join('\n')))) return setProgress(null)
+          if (
+            !(await askConfirmation(
+              `Run the statements in ${file.name} before importing?`,
+              statements.join('\n'),
+            ))
+          )
+            return setProgress(null)
           for (const statement of statements) await query(statement, { skipsQueue: true })
           await loadDatabases()
           executedCount = parser.statements.length
         }
         for (const { lines, ...target } of batches) {
-          if (!(await ensureDatabase(target.db))) throw new Error(`The import stopped because database ${target.db} does not exist.`)
+          if (!(await ensureDatabase(target.db)))
+            throw new Error(`The import stopped because database ${target.db} does not exist.`)
           await writeLines(lines, target, precision).catch((error: ApiError) => {
             if (error.status !== 400) throw error
-            for (const [reason, lines] of countByReason(error.message)) rejected.set(reason, (rejected.get(reason) ?? 0) + lines)
+            for (const [reason, lines] of countByReason(error.message))
+              rejected.set(reason, (rejected.get(reason) ?? 0) + lines)
           })
         }
         setProgress({ name: file.name, read, size: file.size, isDone: false, rejected })
@@ -174,17 +271,60 @@ function FileImport({ db, policy, precision, isOnboarding }: Target & { precisio
       report(`Failed to import ${file.name}`)
     }
   }
-  return <>
-    <label class={isDragOver ? 'drop over' : 'drop'} onDragOver={event => { event.preventDefault(); setDragOver(true) }} onDragLeave={() => setDragOver(false)}
-      onDrop={event => { event.preventDefault(); setDragOver(false); const file = event.dataTransfer?.files[0]; if (file) importFile(file) }}>
-      <input type="file" class="hidden-text" onChange={event => { const file = event.currentTarget.files?.[0]; if (file) importFile(file) }} />
-      <b>Drop a line protocol file here</b> or click to browse. InfluxDB exports and gzip are supported.
-      {progress && <><progress max={progress.size} value={progress.read} aria-label={progress.name} /><span role="status">{formatBytes(progress.read)} of {formatBytes(progress.size)}{progress.isDone && ', done'}</span></>}
-    </label>
-    {error && <p class="error" role="alert">{error}</p>}
-    {progress && progress.rejected.size > 0 && <div class="notice"><b>Rejected lines</b>
-      <ul>{[...progress.rejected].map(([reason, lines]) => <li>{formatCount(lines)} × {reason}</li>)}</ul></div>}
-  </>
+  return (
+    <>
+      <label
+        class={isDragOver ? 'drop over' : 'drop'}
+        onDragOver={event => {
+          event.preventDefault()
+          setDragOver(true)
+        }}
+        onDragLeave={() => setDragOver(false)}
+        onDrop={event => {
+          event.preventDefault()
+          setDragOver(false)
+          const file = event.dataTransfer?.files[0]
+          if (file) importFile(file)
+        }}
+      >
+        <input
+          type="file"
+          class="hidden-text"
+          onChange={event => {
+            const file = event.currentTarget.files?.[0]
+            if (file) importFile(file)
+          }}
+        />
+        <b>Drop a line protocol file here</b> or click to browse. InfluxDB exports and gzip are supported.
+        {progress && (
+          <>
+            <progress max={progress.size} value={progress.read} aria-label={progress.name} />
+            <span role="status">
+              {formatBytes(progress.read)} of {formatBytes(progress.size)}
+              {progress.isDone && ', done'}
+            </span>
+          </>
+        )}
+      </label>
+      {error && (
+        <p class="error" role="alert">
+          {error}
+        </p>
+      )}
+      {progress && progress.rejected.size > 0 && (
+        <div class="notice">
+          <b>Rejected lines</b>
+          <ul>
+            {[...progress.rejected].map(([reason, lines]) => (
+              <li>
+                {formatCount(lines)} × {reason}
+              </li>
+            ))}
+          </ul>
+        </div>
+      )}
+    </>
+  )
 }
 
 /**
