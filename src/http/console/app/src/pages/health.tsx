@@ -242,7 +242,7 @@ function Nodes({
 }
 
 const POOLS: [string, string, string][] = [
-  ['Write', 'write_pool', 'WAL and cache. When full, writes wait and then fail with 503.'],
+  ['Write', 'write_pool', 'WAL and cache. When full, writes wait, then get 503.'],
   ['Index', 'index_pool', 'Grows with series cardinality'],
   ['Queries', 'query_pool', 'A single query can use up to half'],
   ['Block cache', 'block_cache', 'Blocks read from TSM files. Normally full.'],

@@ -194,7 +194,7 @@ function Databases({ policies, load }: { policies: Row[]; load(): void }) {
         <input name="name" required placeholder="name" aria-label="New database name" />
         <input
           name="duration"
-          placeholder="duration (default: infinite)"
+          placeholder="duration (optional)"
           aria-label="New database duration"
           pattern="\d+[hdw]|INF"
         />
