@@ -1,6 +1,7 @@
-//! From one state to the next. Pure: the same commands give the same state on every node.
+//! The transition function of the metadata state machine. It is pure, so the same commands produce the same
+//! state on every node.
 //!
-//! A command that is refused may have changed a part of the state it was given: the caller tries it on a copy.
+//! A rejected command may leave the state partly modified, so the caller must apply it to a copy.
 
 pub mod moves;
 pub mod owners;
@@ -18,9 +19,9 @@ use super::error::MetaError;
 use super::shard_group;
 use crate::influxql::NAME_BYTES_MAX;
 
-/// Name of the policy a new database gets.
+/// Name of the retention policy that is created with a new database.
 pub const AUTOMATIC_POLICY: &str = "autogen";
-/// Copies an automatic policy keeps at most.
+/// Upper limit on the default replication factor.
 const AUTOMATIC_REPLICAS_MAX: u32 = 3;
 
 /// Applies one command.
@@ -187,7 +188,7 @@ fn join(
         Some(id) => id,
         None if node.id == NodeId(0) && data.nodes.len() >= NODES_MAX => return Err(MetaError::TooManyNodes),
         None if node.id == NodeId(0) => NodeId(next_id(data)),
-        // The first of all may have had another catalogue, and data that knows it by its id.
+        // The first node may keep its id, because its data can refer to that id from an earlier meta store.
         None if data.nodes.is_empty() => node.id,
         None if is_claimed || data.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
         None => node.id,
@@ -366,10 +367,10 @@ fn drop_retention_policy(data: &mut Data, database: &str, name: &str) -> Result<
     Ok(Outcome { id: policy.id.0, dropped_shards: shards_of(&policy) })
 }
 
-/// Where a new group belongs.
+/// How the time range of a new shard group is chosen.
 #[derive(Clone, Copy)]
 enum Place {
-    /// Around a timestamp, as long as the policy says.
+    /// The range that contains this timestamp, with the policy's shard duration.
     At(i64),
     Over(TimeRange),
 }
@@ -402,7 +403,7 @@ fn create_shard_group(
         Place::At(timestamp) => shard_group::bounds(timestamp, policy.shard_group_duration),
         Place::Over(time) => (time.start, time.end.max(time.start + 1)),
     };
-    // The span may have been altered: a new group fills the gap its neighbours leave.
+    // The shard duration may have been altered, so clip the range to the gap between existing groups.
     for group in policy.live_groups() {
         if group.end <= timestamp {
             start = start.max(group.end);
@@ -447,7 +448,7 @@ fn drop_shard(data: &mut Data, id: ShardId, now: i64) -> Outcome {
         group.deleted_at = Some(now);
         return outcome;
     }
-    // Its place stays, so that the hashes of its neighbours' series still find them; a new id holds what comes.
+    // Keep the position so that other series still hash to the same shards. New writes go to a new shard id.
     for shard in group.shards.iter_mut().filter(|shard| shard.id == id) {
         (shard.id, shard.epoch) = (next, epoch);
     }
@@ -458,7 +459,7 @@ fn drop_shard(data: &mut Data, id: ShardId, now: i64) -> Outcome {
 fn prune_shard_groups(data: &mut Data, before: i64) {
     let is_pruned = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_some_and(|at| at < before);
     let has_pruned = |policy: &Arc<RetentionPolicyInfo>| policy.shard_groups.iter().any(is_pruned);
-    // Shared where nothing goes.
+    // Copy only the databases and policies that change. The others stay shared.
     for database in data.databases.iter_mut().filter(|one| one.retention_policies.iter().any(has_pruned)) {
         let policies = &mut Arc::make_mut(database).retention_policies;
         for policy in policies.iter_mut().filter(|policy| has_pruned(policy)) {
@@ -485,14 +486,14 @@ fn start_delete(data: &mut Data, version: Version, asked: NodeId, target: &Delet
     Outcome { id, ..Outcome::default() }
 }
 
-/// The nodes that have data a delete may take.
+/// Returns the nodes that own a shard that the delete may affect.
 fn holders(data: &Data, target: &DeleteTarget) -> Vec<NodeId> {
     let shards = target.groups(data).flat_map(|(_, group)| &group.shards);
     let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
     nodes.into_iter().collect()
 }
 
-/// A policy as a specification describes it, without an id.
+/// Builds a retention policy from `spec`. The caller assigns its id.
 fn new_policy(data: &Data, spec: &RetentionPolicySpec) -> RetentionPolicyInfo {
     let duration = spec.duration.unwrap_or(0);
     let data_nodes = data.nodes.iter().filter(|node| node.is_data).count() as u32;
@@ -583,7 +584,7 @@ fn user_mut<'a>(data: &'a mut Data, name: &str) -> Result<&'a mut UserInfo, Meta
     data.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
 }
 
-/// The live group that is wanted. Nothing beside it is copied.
+/// Returns the first live shard group that matches, copying only the group, its policy and its database.
 fn live_group_mut(
     data: &mut Data,
     is_wanted: impl Fn(&ShardGroupInfo) -> bool,

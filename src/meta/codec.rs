@@ -1,6 +1,7 @@
-//! Bytes of commands and of the whole state, written by hand where they are drawn: docs/formats/meta.md.
+//! Binary encoding of commands and of the cluster metadata, specified in docs/formats/meta.md.
 //!
-//! How plain values are written: [`tidemark_engine::model::coded`]. The first byte of a state is its format.
+//! Primitive values use [`tidemark_engine::model::coded`]. The first byte of encoded metadata is its format
+//! version.
 
 mod format_2;
 
@@ -12,7 +13,7 @@ use tidemark_engine::{coded_enum, coded_struct};
 use super::command::*;
 use super::data::*;
 
-/// Format of a stored state. Format 1 ends before the runs of continuous queries; format 2 knows neither slots of shards nor members.
+/// Current format version. Format 1 has no continuous query runs, and format 2 has no shard slots or members.
 const FORMAT: u8 = 3;
 const FORMAT_WITHOUT_SLOTS: u8 = 2;
 const FORMAT_WITHOUT_RUNS: u8 = 1;
@@ -23,7 +24,7 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
 
 pub fn decode_command(mut bytes: &[u8]) -> Result<Command, Malformed> {
     let command = Command::take(&mut bytes)?;
-    if bytes.is_empty() { Ok(command) } else { Err(Malformed("bytes after a command")) }
+    if bytes.is_empty() { Ok(command) } else { Err(Malformed("trailing bytes after a command")) }
 }
 
 pub fn encode_data(data: &Data) -> Vec<u8> {
@@ -33,15 +34,15 @@ pub fn encode_data(data: &Data) -> Vec<u8> {
 }
 
 pub fn decode_data(bytes: &[u8]) -> Result<Data, Malformed> {
-    let (format, rest) = bytes.split_first().ok_or(Malformed("empty state"))?;
+    let (format, rest) = bytes.split_first().ok_or(Malformed("empty metadata"))?;
     match *format {
         FORMAT => coded::whole(rest),
         FORMAT_WITHOUT_SLOTS => coded::whole::<format_2::State>(rest).map(Data::from),
         FORMAT_WITHOUT_RUNS => {
-            // As if an empty list followed.
+            // Append an empty list of runs to get format 2.
             coded::whole::<format_2::State>(&[rest, &[0]].concat()).map(Data::from)
         }
-        _ => Err(Malformed("unknown format of the state")),
+        _ => Err(Malformed("unknown metadata format")),
     }
 }
 
@@ -86,7 +87,7 @@ coded_struct!(Data {
 coded_struct!(MemberInfo { node, token, member, version });
 coded_struct!(ShardMove { group, shard, from, to });
 
-/// Numbers of commands; never reused.
+/// Implements the encoding of `Command` from a table of command numbers. A number must never be reused.
 macro_rules! coded_command {
     ($($number:literal => $variant:ident { $($field:ident),* }),* $(,)?) => {
         impl Coded for Command {
@@ -105,7 +106,7 @@ macro_rules! coded_command {
                         $(let $field = Coded::take(bytes)?;)*
                         Command::$variant { $($field),* }
                     })*
-                    // As releases before the cluster wrote them.
+                    // Legacy encodings from releases without clustering.
                     20 => Command::StartDelete {
                         version: (0, 0),
                         asked: NodeId(1),
@@ -169,7 +170,7 @@ pub(super) mod tests {
     use tidemark_engine::model::{DatabaseId, ShardGroupId, TimeRange};
     use tidemark_engine::scan::request::TagFilter;
 
-    /// Most kinds of commands, in an order in which all are taken.
+    /// Returns most kinds of commands, in an order in which all of them succeed.
     pub fn commands() -> Vec<Command> {
         let text = |text: &str| text.to_owned();
         let spec = RetentionPolicySpec {
@@ -215,7 +216,7 @@ pub(super) mod tests {
             Command::CreateContinuousQuery { database: text("db"), name: text("cq"), query: text("SELECT") },
             Command::NoteContinuousQueryRuns {
                 runs: vec![ContinuousQueryRun {
-                    // The third thing to get an id: after the node, the database.
+                    // Ids come from one sequence. The node has 1, so the database has 2.
                     database: DatabaseId(2),
                     name: text("cq"),
                     last_run: 60,

@@ -1,22 +1,23 @@
-//! Every change to the state. Time, random numbers and password hashes are arguments.
+//! Commands that change the cluster metadata. Times, random numbers and password hashes are passed as
+//! arguments to keep the state machine deterministic.
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
 use super::data::{ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, SubscriptionMode};
 
-/// What CREATE may say of a retention policy; what it leaves out gets its default.
+/// The options of a new retention policy. Omitted options get their defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RetentionPolicySpec {
-    /// Empty: the name of an automatic policy.
+    /// Empty means `autogen`.
     pub name: String,
-    /// ns; 0 is for ever.
+    /// In nanoseconds; 0 means infinite.
     pub duration: Option<i64>,
     pub replica_n: Option<u32>,
-    /// ns.
+    /// In nanoseconds.
     pub shard_group_duration: Option<i64>,
 }
 
-/// What ALTER changes.
+/// The changes requested by `ALTER RETENTION POLICY`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RetentionPolicyChange {
     pub duration: Option<i64>,
@@ -27,7 +28,7 @@ pub struct RetentionPolicyChange {
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    /// The first command of a cluster.
+    /// Sets the cluster id. This is the first command of a cluster.
     Found {
         cluster_id: u64,
     },
@@ -40,15 +41,16 @@ pub enum Command {
         is_data: bool,
         cores: u32,
     },
-    /// A node becomes a member, or says what it is now. The one with this token has its id already; who has neither token
-    /// nor id yet gets an id. A node from before there were tokens says its id.
+    /// Adds a node to the cluster, or updates its details. A known token keeps its node id, and a new token
+    /// with id 0 gets a new id. A node that predates tokens supplies its own id.
     Join {
         node: NodeInfo,
         token: u64,
         member: u64,
         version: String,
     },
-    /// `spec`: as given WITH the statement. Without it an automatic policy is made when `autocreate` says so.
+    /// Creates a database. `spec` comes from the statement's `WITH` clause. Without one, the default
+    /// retention policy is created if `autocreate` is set.
     CreateDatabase {
         name: String,
         spec: Option<RetentionPolicySpec>,
@@ -71,8 +73,9 @@ pub enum Command {
         database: String,
         name: String,
     },
-    /// Makes the group that holds `timestamp`, unless there is a live one. `slices`: shards per node position, 0
-    /// follows the largest data node. `silent`: nodes that get none of it if enough others are there.
+    /// Creates the shard group that contains `timestamp`, unless a live one exists. If `shards_per_node` is
+    /// 0, the core count of the largest data node is used. Nodes in `unreachable` get no shards if enough
+    /// other nodes are available.
     CreateShardGroup {
         database: String,
         retention_policy: String,
@@ -80,45 +83,47 @@ pub enum Command {
         slices: u32,
         silent: Vec<NodeId>,
     },
-    /// Makes a group for this span, as another server had it; shorter where others begin. One that holds its beginning is
-    /// found instead. `slices`: as above.
+    /// Creates a shard group with an explicit time range, to match a group from another server. The range is
+    /// clipped where another group begins. If a group already contains its start, that group is returned
+    /// instead. If `shards_per_node` is 0, the core count of the largest data node is used.
     CreateShardGroupOver {
         database: String,
         retention_policy: String,
         time: TimeRange,
         slices: u32,
     },
-    /// Has another owner decide the types of a group's fields, if the one that does is among the silent.
+    /// Makes another owner the group's field type authority if the current one is unreachable.
     MoveRegistrar {
         group: ShardGroupId,
         silent: Vec<NodeId>,
     },
-    /// Takes a node out of the cluster, and out of all shards. Refused where it has the only copy.
+    /// Removes a node from the cluster and from all shards. Fails if it has the only replica of a shard.
     RemoveNode {
         id: NodeId,
     },
-    /// Gives shards that have fewer copies than their policy wants new owners, which join: they are to fetch what there is.
-    /// `silent`: nodes that become none.
+    /// Adds joining owners to under-replicated shards. They then copy the existing data. Nodes in
+    /// `unreachable` are not chosen.
     AddOwners {
         silent: Vec<NodeId>,
     },
-    /// An owner that joined has all of a shard.
+    /// Records that a joining owner has copied the whole shard.
     NoteCopied {
         group: ShardGroupId,
         shard: ShardId,
         node: NodeId,
     },
-    /// Takes an owner whose files are damaged out of a shard, if others have everything.
+    /// Removes an owner with corrupt files from a shard, if another owner has a complete replica.
     GiveUpCopy {
         group: ShardGroupId,
         shard: ShardId,
         node: NodeId,
     },
-    /// Gives shards to nodes that have fewer: those join, and the former owners leave when they have everything.
+    /// Starts moving shards to less loaded nodes. Each old owner leaves after the new one has copied the
+    /// shard.
     MoveShards {
         moves: Vec<ShardMove>,
     },
-    /// Nobody writes to these owners any more, or asks them: they have left.
+    /// Removes leaving owners that no longer receive writes or queries.
     NoteLeft {
         left: Vec<(ShardGroupId, ShardId, NodeId)>,
     },
@@ -126,12 +131,12 @@ pub enum Command {
         id: ShardGroupId,
         now: i64,
     },
-    /// Takes one shard out of its group; the last one takes the group along.
+    /// Drops one shard. Dropping the only shard of a group deletes the group.
     DropShard {
         id: ShardId,
         now: i64,
     },
-    /// Forgets groups that were deleted before `before`.
+    /// Removes the records of shard groups that were deleted before `before`.
     PruneShardGroups {
         before: i64,
     },
@@ -165,7 +170,7 @@ pub enum Command {
         database: String,
         name: String,
     },
-    /// Takes over how far continuous queries have come; those that are gone are left aside.
+    /// Records the progress of continuous queries, ignoring those that no longer exist.
     NoteContinuousQueryRuns {
         runs: Vec<ContinuousQueryRun>,
     },
@@ -181,24 +186,26 @@ pub enum Command {
         retention_policy: String,
         name: String,
     },
-    /// Lists the nodes that have data it may take. `version` and `asked`: see [`super::PendingDelete`].
+    /// Records a pending delete and the nodes that it may affect. See [`super::PendingDelete`] for the
+    /// fields.
     StartDelete {
         version: Version,
         asked: NodeId,
         target: DeleteTarget,
     },
-    /// These nodes have carried it out, and the client hears of a success.
+    /// Records that the nodes in `done` have applied the delete and that the client is getting a success
+    /// response.
     NoteDelete {
         id: u64,
         done: Vec<NodeId>,
     },
-    /// It is over, whoever has carried it out.
+    /// Removes the pending delete, even if some nodes have not applied it.
     FinishDelete {
         id: u64,
     },
 }
 
-/// A shard that goes from one node to another.
+/// A move of one shard replica to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardMove {
     pub group: ShardGroupId,
@@ -207,11 +214,11 @@ pub struct ShardMove {
     pub to: NodeId,
 }
 
-/// What a command answers beyond "applied".
+/// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Outcome {
-    /// The number of a started delete, or the id of a node, group or database that was made or found.
+    /// The id of the delete, node, shard group or database that the command created or found.
     pub id: u64,
-    /// Shards that are gone: their owners remove them.
+    /// Shards that were dropped. Their owners delete the files.
     pub dropped_shards: Vec<(ShardGroupId, ShardId)>,
 }

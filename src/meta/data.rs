@@ -1,4 +1,4 @@
-//! The state itself: plain values, in order of creation, as SHOW statements list them.
+//! The cluster metadata. Lists are in creation order, which is the order that `SHOW` statements use.
 
 use std::sync::Arc;
 
@@ -7,53 +7,53 @@ use tidemark_engine::model::{
 };
 use tidemark_engine::scan::request::TagFilter;
 
-/// All that the cluster agrees on. Cloning is cheap where nothing changes: databases are shared.
+/// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Data {
-    /// That of the last command applied, in the log of all; a reader waits for an index, never for a time.
+    /// Raft log index of the last applied command. Readers that need fresh metadata wait for an index.
     pub index: u64,
-    /// Random, made with the first command; 0 before it.
+    /// Random id set by the first command; 0 until then.
     pub cluster_id: u64,
     pub nodes: Vec<NodeInfo>,
     pub databases: Vec<Arc<DatabaseInfo>>,
     pub users: Vec<UserInfo>,
-    /// Deletes that not every owner is known to have carried out.
+    /// Deletes that some owners may not have applied yet.
     pub pending_deletes: Vec<PendingDelete>,
-    /// What is known of continuous queries that have run; those that never did are not in it.
+    /// Progress of the continuous queries that have run at least once.
     pub continuous_query_runs: Vec<ContinuousQueryRun>,
-    /// The last id given out, one sequence for all kinds of things.
+    /// The last id allocated. Nodes, databases, retention policies and deletes share this sequence.
     pub last_id: u64,
     pub last_shard_group_id: u64,
     pub last_shard_id: u64,
-    /// Who the nodes are to the consensus.
+    /// The Raft identity of each node.
     pub members: Vec<MemberInfo>,
 }
 
-/// Nodes of a cluster at most: every one of them follows the catalogue's log.
+/// Maximum cluster size. It is limited because every node replicates the Raft log.
 pub const NODES_MAX: usize = 64;
 
-/// What a node said of itself when it joined, and with each start since.
+/// A node's identity, which it reports when it joins and at every startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberInfo {
     pub node: NodeId,
-    /// Random and kept in the node's data folder: who has it is this node.
+    /// Random value, stored in the node's data directory, that identifies the node.
     pub token: u64,
-    /// Its number in the consensus. Lives in its meta folder, and ends with that.
+    /// The node's Raft member id. It is stored in the meta directory and changes if that directory is lost.
     pub member: u64,
-    /// The release it runs.
+    /// The Tidemark version that the node runs.
     pub version: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
     pub id: NodeId,
-    /// Where clients reach it over HTTP.
+    /// HTTP address for clients.
     pub http_address: String,
-    /// Where other nodes reach it.
+    /// RPC address for other nodes.
     pub tcp_address: String,
     pub is_meta: bool,
     pub is_data: bool,
-    /// Engine cores; the slices of new shard groups follow the largest data node.
+    /// Number of engine cores. The largest data node sets the default shards per node of new shard groups.
     pub cores: u32,
 }
 
@@ -71,12 +71,13 @@ pub struct DatabaseInfo {
 pub struct RetentionPolicyInfo {
     pub id: RetentionPolicyId,
     pub name: String,
-    /// How long points are kept, in ns; 0 is for ever.
+    /// Retention period in nanoseconds; 0 means infinite.
     pub duration: i64,
-    /// The span of new shard groups, in ns.
+    /// Duration of new shard groups, in nanoseconds.
     pub shard_group_duration: i64,
     pub replica_n: u32,
-    /// By start time. Deleted groups stay until they are pruned. Shared, so that a change copies one group, not all.
+    /// Sorted by start time. Deleted groups remain until they are pruned. Each is in an `Arc` so that a
+    /// change copies only one group.
     pub shard_groups: Vec<Arc<ShardGroupInfo>>,
     pub subscriptions: Vec<SubscriptionInfo>,
 }
@@ -87,9 +88,9 @@ pub struct ShardGroupInfo {
     pub id: ShardGroupId,
     pub start: i64,
     pub end: i64,
-    /// When it was marked deleted, ns.
+    /// Time of deletion, in nanoseconds.
     pub deleted_at: Option<i64>,
-    /// The data node that decides the types of its fields.
+    /// The field type authority: the data node that assigns field types in this group.
     pub registrar: NodeId,
     pub shards: Vec<ShardInfo>,
 }
@@ -97,47 +98,51 @@ pub struct ShardGroupInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardInfo {
     pub id: ShardId,
-    /// The index of the command that last changed its owners. Who writes or reads by an older list is told so.
+    /// Log index of the command that last changed the owners. It detects reads and writes that use a stale
+    /// list.
     pub epoch: u64,
-    /// Data nodes that hold it, by id.
+    /// Sorted by node id.
     pub owners: Vec<ShardOwner>,
 }
 
-/// A data node's part in a shard.
+/// One replica of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardOwner {
     pub node: NodeId,
-    /// Given when the node becomes an owner and never changed: it decides the node's core.
+    /// Selects the core that holds the replica. It is assigned when the node becomes an owner and never
+    /// changes.
     pub slot: u64,
     pub state: OwnerState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnerState {
-    /// Gets every write, counts for no consistency level, answers nothing: it does not have everything yet.
+    /// Still copying the shard. Receives all writes, but serves no reads and does not count toward the
+    /// consistency level.
     Joining,
     Serving,
-    /// Another one takes its place. When that has everything, this one only gets the writes of nodes that do not know yet.
+    /// Being replaced. Once the replacement has copied the shard, this owner only receives writes from nodes
+    /// with stale metadata.
     Leaving,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContinuousQueryInfo {
     pub name: String,
-    /// The whole CREATE CONTINUOUS QUERY statement, canonical.
+    /// The complete `CREATE CONTINUOUS QUERY` statement, in canonical form.
     pub query: String,
 }
 
-/// How far a continuous query has come.
+/// The progress of a continuous query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContinuousQueryRun {
     pub database: DatabaseId,
     pub name: String,
-    /// The end of the last window a regular run has computed, ns.
+    /// End of the last window computed by a scheduled run, in nanoseconds.
     pub last_run: i64,
-    /// What is to be computed again: points came late, or a run failed. Apart, ascending.
+    /// Ranges to recompute because points arrived late or a run failed. Disjoint and sorted.
     pub due_again: Vec<TimeRange>,
-    /// Why the last run failed; empty when it did not.
+    /// Error of the last run; empty if it succeeded.
     pub error: String,
 }
 
@@ -157,10 +162,10 @@ pub struct SubscriptionInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserInfo {
     pub name: String,
-    /// argon2id, in PHC text form; bcrypt of a user of an InfluxDB that moved in.
+    /// An argon2id hash in PHC string format, or a bcrypt hash for a user imported from InfluxDB.
     pub hash: String,
     pub admin: bool,
-    /// (database, privilege), in order of granting; `None` after a REVOKE.
+    /// Privileges by database, in the order granted. A revoked one stays as `Privilege::None`.
     pub privileges: Vec<(String, Privilege)>,
 }
 
@@ -172,32 +177,33 @@ pub enum Privilege {
     All,
 }
 
-/// A delete that some nodes still have to carry out. Carrying it out twice is no harm.
+/// A delete that some nodes have yet to apply. Applying it is idempotent.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingDelete {
     pub id: u64,
-    /// Rows of lesser versions go, whenever it is carried out.
+    /// Only rows with lower versions are deleted, regardless of when the delete is applied.
     pub version: Version,
-    /// The node that was asked for it.
+    /// The node that received the statement.
     pub asked: NodeId,
     pub target: DeleteTarget,
-    /// By id.
+    /// Nodes that have not applied the delete yet, sorted by id.
     pub left: Vec<NodeId>,
-    /// Whether the client heard of a success. What is left is then made up for; else it is up to the node that was asked.
+    /// Whether the client received a success response. If so, the remaining nodes catch up later. Otherwise
+    /// the coordinator is responsible for the delete.
     pub is_answered: bool,
 }
 
-/// What a delete takes away.
+/// The data that a delete removes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeleteTarget {
     pub database: DatabaseId,
-    /// `None`: every retention policy.
+    /// `None` selects every retention policy.
     pub retention_policy: Option<RetentionPolicyId>,
-    /// `None`: every measurement.
+    /// `None` selects every measurement.
     pub measurements: Option<Vec<Vec<u8>>>,
     pub series: Option<TagFilter>,
     pub time: TimeRange,
-    /// The measurements themselves go, with their field types.
+    /// Whether the measurements themselves are dropped, including their field types.
     pub whole_measurements: bool,
 }
 
@@ -205,8 +211,8 @@ impl DeleteTarget {
     /// The `series` of a delete that removes no rows and only frees field types.
     pub const NO_SERIES: Option<TagFilter> = Some(TagFilter::Constant(false));
 
-    /// Returns whether the delete certainly leaves no series of its named measurements in a group that it
-    /// overlaps, so that their field types go with it.
+    /// Returns whether the delete is certain to remove every series of its named measurements from an
+    /// overlapping group, which also frees their field types.
     pub fn frees_types_in(&self, group: &ShardGroupInfo) -> bool {
         let range = group.range().intersect(&TimeRange::ALL);
         let is_whole = self.series.is_none() && self.time.intersect(&range) == range;
@@ -235,19 +241,20 @@ impl Data {
         self.databases.iter().find(|database| database.id == id)
     }
 
-    /// The policy named, or the default one for an empty name.
+    /// Returns the named retention policy, or the default one if `name` is empty.
     pub fn retention_policy(&self, database: &str, name: &str) -> Option<&Arc<RetentionPolicyInfo>> {
         self.database(database)?.retention_policy(name)
     }
 
-    /// Live shards of this state that a newer one does not have.
+    /// Returns the shards that are live in this state but not in `newer`.
     pub fn shards_gone_in(&self, newer: &Self) -> Vec<(ShardGroupId, ShardId)> {
         let live: hashbrown::HashSet<ShardId> = newer.live_shards().map(|(.., shard)| shard.id).collect();
         let gone = self.live_shards().filter(|(.., shard)| !live.contains(&shard.id));
         gone.map(|(group, shard)| (group.id, shard.id)).collect()
     }
 
-    /// Live shards that a node has a part in, and in a newer state none any more.
+    /// Returns the shards that `node` owns in this state and that are still live, but not on `node`, in
+    /// `newer`.
     pub fn shards_left_in(&self, newer: &Self, node: NodeId) -> Vec<(ShardGroupId, ShardId)> {
         let live: hashbrown::HashMap<ShardId, bool> =
             newer.live_shards().map(|(_, shard)| (shard.id, shard.is_on(node))).collect();
@@ -259,7 +266,7 @@ impl Data {
         self.users.iter().find(|user| user.name == name)
     }
 
-    /// How far a continuous query has come; `None`: it never ran.
+    /// Returns the progress of a continuous query, or `None` if it has never run.
     pub fn continuous_query_run(&self, database: DatabaseId, name: &str) -> Option<&ContinuousQueryRun> {
         self.continuous_query_runs.iter().find(|run| run.database == database && run.name == name)
     }
@@ -268,14 +275,14 @@ impl Data {
         self.users.iter().any(|user| user.admin)
     }
 
-    /// Every live shard of the cluster, with its group.
+    /// Returns every live shard with its group.
     pub fn live_shards(&self) -> impl Iterator<Item = (&ShardGroupInfo, &ShardInfo)> {
         let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
         let groups = policies.flat_map(|policy| policy.live_groups());
         groups.flat_map(|group| group.shards.iter().map(move |shard| (&**group, shard)))
     }
 
-    /// The live shards that a node holds, each with its group and the node's part in it.
+    /// Returns the live shards that `node` owns, each with its group and owner entry.
     pub fn shards_of(
         &self,
         node: NodeId,
@@ -288,7 +295,7 @@ impl Data {
         policies.flat_map(|policy| policy.live_groups()).find(|group| group.id == id)
     }
 
-    /// A delete whose client heard of a success while the node was away, and that it has not made up for yet.
+    /// Returns a delete that was acknowledged to the client but that `node` has not applied yet.
     pub fn missed_delete(&self, node: NodeId) -> Option<&PendingDelete> {
         self.pending_deletes.iter().find(|delete| delete.is_answered && delete.left.contains(&node))
     }
@@ -297,14 +304,14 @@ impl Data {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Most engine cores of a data node: the slices of a new shard group unless configured.
+    /// Returns the highest core count of any data node, which is the default number of shards per node.
     pub fn cores_max(&self) -> u32 {
         self.nodes.iter().filter(|node| node.is_data).map(|node| node.cores).max().unwrap_or(1).max(1)
     }
 }
 
 impl DatabaseInfo {
-    /// The policy named, or the default one for an empty name.
+    /// Returns the named retention policy, or the default one if `name` is empty.
     pub fn retention_policy(&self, name: &str) -> Option<&Arc<RetentionPolicyInfo>> {
         let name = if name.is_empty() { &self.default_retention_policy } else { name };
         self.retention_policies.iter().find(|policy| policy.name == *name)
@@ -316,7 +323,7 @@ impl RetentionPolicyInfo {
         self.shard_groups.iter().filter(|group| group.deleted_at.is_none())
     }
 
-    /// The live group that holds `timestamp`.
+    /// Returns the live group that contains `timestamp`.
     pub fn group_at(&self, timestamp: i64) -> Option<&Arc<ShardGroupInfo>> {
         let after = self.shard_groups.partition_point(|group| group.start <= timestamp);
         self.shard_groups[..after]
@@ -325,19 +332,19 @@ impl RetentionPolicyInfo {
             .find(|group| group.deleted_at.is_none() && timestamp < group.end)
     }
 
-    /// Live groups that overlap `time`, by start.
+    /// Returns the live groups that overlap `time`, sorted by start time.
     pub fn groups_in(&self, time: TimeRange) -> impl Iterator<Item = &Arc<ShardGroupInfo>> {
         self.live_groups().filter(move |group| group.range().overlaps(&time))
     }
 
-    /// Points before this are beyond the policy; `i64::MIN` when it keeps for ever.
+    /// Returns the oldest timestamp within the retention period, or `i64::MIN` if retention is infinite.
     pub fn oldest_kept(&self, now: i64) -> i64 {
         if self.duration == 0 { i64::MIN } else { now.saturating_sub(self.duration) }
     }
 }
 
 impl ShardGroupInfo {
-    /// Whether its time has been over for an hour: by then hardly anybody writes to it.
+    /// Returns whether the group's time range ended at least an hour ago, after which writes to it are rare.
     pub fn is_complete(&self, now: i64) -> bool {
         const HOUR_NS: i64 = 3_600 * 1_000_000_000;
         self.end.saturating_add(HOUR_NS) <= now
@@ -351,24 +358,25 @@ impl ShardGroupInfo {
         self.shards.iter().find(|shard| shard.id == id)
     }
 
-    /// The shard of a series by its placement hash.
+    /// Returns the shard for a series with the given placement hash.
     pub fn shard_for(&self, hash: u64) -> &ShardInfo {
         &self.shards[shard_position(hash, self.shards.len())]
     }
 }
 
 impl ShardInfo {
-    /// The node's part in the shard, if it has one.
+    /// Returns the owner entry of `node`, if it owns the shard.
     pub fn owner(&self, node: NodeId) -> Option<&ShardOwner> {
         self.owners.iter().find(|owner| owner.node == node)
     }
 
-    /// The nodes that have all of it, and answer questions.
+    /// Returns the nodes that have a complete replica and serve queries.
     pub fn serving(&self) -> impl Iterator<Item = NodeId> {
         self.owners.iter().filter(|owner| self.serves(owner)).map(|owner| owner.node)
     }
 
-    /// Whether an owner has all of it: one that leaves answers until the one that takes its place does.
+    /// Returns whether `owner` serves queries. A leaving owner does so until its replacement has copied the
+    /// shard.
     pub fn serves(&self, owner: &ShardOwner) -> bool {
         let is_awaited = || self.owners.iter().any(|owner| owner.state == OwnerState::Joining);
         match owner.state {
@@ -378,7 +386,7 @@ impl ShardInfo {
         }
     }
 
-    /// Whether owners join or leave.
+    /// Returns whether any owner is joining or leaving.
     pub fn moves(&self) -> bool {
         self.owners.iter().any(|owner| owner.state != OwnerState::Serving)
     }
@@ -388,15 +396,16 @@ impl ShardInfo {
     }
 }
 
-/// Which of a group's shards a series belongs to: each has an equal span of hashes, which takes no division (Lemire, Fast
-/// Random Integer Generation in an Interval, 2019). Frozen: shards on disk depend on it.
+/// Maps a series hash to a position among a group's shards. Each shard covers an equal range of hashes, which
+/// avoids a division (Lemire, Fast Random Integer Generation in an Interval, 2019). This must never change,
+/// because shards on disk depend on it.
 #[inline]
 pub fn shard_position(hash: u64, shards: usize) -> usize {
     ((u128::from(hash) * shards as u128) >> 64) as usize
 }
 
 impl UserInfo {
-    /// What the user may do on a database; `None` where nothing was ever granted.
+    /// Returns the user's privilege on a database, or `None` if none was ever granted.
     pub fn privilege(&self, database: &str) -> Option<Privilege> {
         self.privileges.iter().find(|(name, _)| name == database).map(|(_, privilege)| *privilege)
     }
@@ -412,7 +421,7 @@ impl UserInfo {
 }
 
 impl Privilege {
-    /// As SHOW GRANTS prints it.
+    /// Returns the name that `SHOW GRANTS` prints.
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "NO PRIVILEGES",

@@ -1,4 +1,4 @@
-//! Why a command was refused, in the words clients of InfluxDB know.
+//! Errors of metadata commands. The messages match InfluxDB's where it has an equivalent.
 
 use std::fmt;
 
@@ -26,13 +26,13 @@ pub enum MetaError {
     SubscriptionNotFound,
     NodeNotFound,
     TooManyNodes,
-    /// A node cannot go: nobody else has these shards.
+    /// The node cannot be removed because it has the only replica of some shards.
     OnlyCopy {
         node: NodeId,
         shards: usize,
         first: ShardId,
     },
-    /// The store of the deciding node cannot write; the reason.
+    /// The meta store could not commit the command, for the given reason.
     Unavailable(String),
 }
 
@@ -62,10 +62,11 @@ impl fmt::Display for MetaError {
             Self::SubscriptionExists => f.write_str("subscription already exists"),
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
             Self::NodeNotFound => f.write_str("node not found"),
-            Self::TooManyNodes => write!(f, "a cluster has at most {NODES_MAX} nodes"),
+            Self::TooManyNodes => write!(f, "a cluster cannot have more than {NODES_MAX} nodes"),
             Self::OnlyCopy { node, shards, first } => write!(
                 f,
-                "node {node} has the only copy of {shards} shards, {first} among them: see SHOW SHARDS; DROP SHARD gives them up"
+                "node {node} has the only replica of {shards} shards, including shard {first}; list \
+                 them with SHOW SHARDS, or use DROP SHARD to discard their data"
             ),
             Self::Unavailable(reason) => write!(f, "meta store unavailable: {reason}"),
         }

@@ -1,12 +1,12 @@
-//! What the cluster agrees on: nodes, databases, retention policies, shard groups, users, continuous queries,
-//! subscriptions and deletes under way.
+//! Cluster metadata: nodes, databases, retention policies, shard groups, users, continuous queries,
+//! subscriptions and pending deletes.
 //!
-//! A deterministic state machine: [`data::Data`] is the state, [`command::Command`] every change to it, and
-//! [`apply::apply`] the only way from one state to the next. Time and randomness are arguments of commands.
-//! [`raft`] has all nodes apply the same commands in the same order, [`store`] keeps them on this node's disk, and [`view`] is
-//! what every core reads.
+//! The metadata is a deterministic state machine. [`data::ClusterMeta`] is the state, and it changes only
+//! when [`apply::apply`] applies a [`command::Command`]. Times and random numbers are command arguments.
+//! [`raft`] makes all nodes apply the same commands in the same order, [`store`] persists them, and each core
+//! reads the result through a [`view`].
 //!
-//! What it does not know: cores, sockets, points, the types of fields.
+//! This module must not depend on cores, sockets, points or field types.
 
 pub mod apply;
 pub mod codec;

@@ -1,9 +1,9 @@
-//! The catalogue's consensus on one node: one voter or many, the same path.
+//! Raft replication of the cluster metadata. A single node uses the same code path as a cluster.
 //!
-//! [`MetaStore`] is the handle. A task of its own, the [`driver`], holds the Raft library, which does no I/O, and the journal.
+//! [`MetaStore`] is the handle. The [`driver`] task owns the journal and the Raft library, which does no I/O.
 //!
-//! A proposal is known by its id, not by where it was taken: the node that asks sends it to the leader, again and again if
-//! need be, and has its answer when the entry comes back to it in the log. An entry that comes twice does nothing twice.
+//! Each proposal has a unique id. The proposing node resends it to the leader as often as needed, and learns
+//! the result when it applies the entry from its own log. Duplicate entries are ignored.
 
 pub mod catalogue;
 mod driver;
@@ -28,32 +28,34 @@ use super::{Command, Data, MetaError, Outcome};
 use crate::runtime::{LocalFuture, Priority, Runtime};
 use driver::{Driver, Input};
 
-/// Until a leader is asked again.
+/// Delay between attempts to get the read index from the leader.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
 
-/// The way to the other members.
+/// Sends Raft RPCs to other nodes.
 pub trait Link: 'static {
-    /// Has a node's [`MetaStore::answer`] answer. `None`: no answer came; it may have heard the question all the same.
+    /// Sends a request to [`MetaStore::handle_rpc`] on `node`. Returns `None` if no response arrives, in
+    /// which case the request may still have been delivered.
     fn ask(&self, node: NodeId, asked: Asked, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>>;
 
-    /// See [`MetaStore::spread`]. Catalogues without cores have nothing to wait for.
+    /// Implements [`MetaStore::wait_applied`]. The default returns immediately, for stores that have no cores
+    /// to notify.
     fn spread(&self, _members: Vec<NodeId>, _index: u64, _known: u64) -> LocalFuture<()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// What members ask of each other.
+/// The RPC methods between Raft members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
-    /// Messages of the consensus. The empty answer says that they arrived.
+    /// Delivers Raft messages. The empty response confirms delivery.
     Messages,
-    /// A proposal for the leader; the same.
+    /// Forwards a proposal to the leader. The empty response confirms delivery.
     Propose,
-    /// The index of the leader's state; empty from who does not lead.
+    /// Requests the leader's read index. The response is empty if the node cannot provide one.
     Index,
 }
 
-/// Nobody else is there.
+/// A transport that reaches no other node.
 pub struct NoLink;
 
 impl Link for NoLink {
@@ -62,29 +64,30 @@ impl Link for NoLink {
     }
 }
 
-/// A newer state, for the cores.
+/// A metadata update to distribute to the cores.
 pub struct Applied {
     pub data: Arc<Data>,
-    /// Shards that are gone with it.
+    /// Shards that this update dropped.
     pub dropped_shards: Vec<(ShardGroupId, ShardId)>,
 }
 
-/// A command's answer.
+/// The result of a proposed command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decision {
     pub outcome: std::result::Result<Outcome, MetaError>,
-    /// Of the state it was decided in: whoever has this one sees why.
+    /// Index of the state after the command. A reader at this index sees the command's effect, or the cause
+    /// of its error.
     pub index: u64,
 }
 
 impl Decision {
-    /// Nothing was decided, as far as is known.
+    /// Builds the result for a command that is not known to have been committed.
     fn unavailable(reason: impl ToString) -> Self {
         Self { outcome: Err(MetaError::Unavailable(reason.to_string())), index: 0 }
     }
 }
 
-/// Who decides, as far as is known here.
+/// The current leader, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leader {
     Unknown,
@@ -92,7 +95,8 @@ pub enum Leader {
     Other(NodeId),
 }
 
-/// The catalogue of this node, on core 0; cheap to clone there. The driver ends with the last of them.
+/// A handle to this node's meta store. It lives on core 0 and is cheap to clone. The driver stops when the
+/// last handle is dropped.
 #[derive(Clone)]
 pub struct MetaStore {
     shared: Rc<Shared>,
@@ -100,15 +104,15 @@ pub struct MetaStore {
     applied: flume::Receiver<Applied>,
 }
 
-/// What the driver lets others see.
+/// State that the driver shares with the handles.
 struct Shared {
     data: RefCell<Arc<Data>>,
     leader: Cell<Leader>,
-    /// No other node belongs to the cluster.
+    /// Whether this is the only node in the cluster.
     is_alone: Cell<bool>,
     /// See [`MetaStore::voters`].
     voters: Cell<usize>,
-    /// Others may know already what this one has still to apply.
+    /// Set while committed entries wait to be applied here. Other nodes may have applied them already.
     is_applying: Cell<bool>,
     refusal: RefCell<Option<Error>>,
     member: u64,
@@ -117,7 +121,7 @@ struct Shared {
 }
 
 impl MetaStore {
-    /// Reads the journal in `folder` and goes on from there.
+    /// Replays the journal in `dir` and starts the driver.
     pub async fn open<D: Disk>(
         disk: D,
         folder: &str,
@@ -141,23 +145,23 @@ impl MetaStore {
         let (inbox, heard) = flume::unbounded();
         let (tell, applied) = flume::unbounded();
         let driver = Driver::new(store, state, log, Rc::clone(&shared), heard, tell)?;
-        // What it has applied by now is where everybody begins.
+        // Discard the updates from replay, because callers start from the current state.
         drop(applied.drain());
         runtime.spawn(Priority::Control, driver.run());
         Ok((Self { shared, inbox, applied }, report))
     }
 
-    /// The state now.
+    /// Returns the current metadata.
     pub fn current(&self) -> Arc<Data> {
         self.shared.data.borrow().clone()
     }
 
-    /// Every newer state, in order.
+    /// Returns a receiver of all later metadata updates, in order.
     pub fn applied(&self) -> flume::Receiver<Applied> {
         self.applied.clone()
     }
 
-    /// This node's number among the members; gone for ever with its folder.
+    /// Returns this node's Raft member id. The id is never reused if the meta directory is lost.
     pub fn member(&self) -> u64 {
         self.shared.member
     }
@@ -166,7 +170,8 @@ impl MetaStore {
         self.shared.leader.get()
     }
 
-    /// The node that leads. One that is alone does, though it takes the lead only when there is something to decide.
+    /// Returns the leader's node id. A single node counts as the leader, although it only campaigns when it
+    /// has a proposal.
     pub fn leading_node(&self, this: NodeId) -> Option<NodeId> {
         match self.leader() {
             _ if self.is_alone() => Some(this),
@@ -176,7 +181,7 @@ impl MetaStore {
         }
     }
 
-    /// Whether this node is the whole cluster.
+    /// Returns whether this is the only node in the cluster.
     pub fn is_alone(&self) -> bool {
         self.shared.is_alone.get()
     }
@@ -187,21 +192,22 @@ impl MetaStore {
         self.shared.voters.get()
     }
 
-    /// Has the leader, whoever it is, decide a command. The answer comes when this node has applied it.
+    /// Proposes a command through the current leader and waits until this node has applied it.
     pub async fn propose(&self, command: Command) -> Decision {
         let (answer, answered) = flume::bounded(1);
         let _ = self.inbox.send(Input::Propose { command, answer });
-        // The driver answers in any case, unless it has ended.
+        // The driver always replies unless it has stopped.
         answered.recv_async().await.unwrap_or_else(|_| Decision::unavailable("closed"))
     }
 
-    /// Waits, for a moment at most, until the other nodes serve by the state with this index. They are `known` to have another one.
+    /// Waits briefly until the other nodes have applied `index`. They are known to have applied `known`
+    /// already.
     pub async fn spread(&self, index: u64, known: u64) {
         let members = self.current().nodes.iter().map(|node| node.id).collect();
         self.shared.link.spread(members, index, known).await;
     }
 
-    /// The index of the state the leader has now; `None`: no leader says so in time.
+    /// Returns the index of the leader's current state, or `None` if no leader responds within `timeout`.
     pub async fn present_index(&self, time: Duration) -> Option<u64> {
         let shared = &self.shared;
         if self.is_alone() {
@@ -229,13 +235,14 @@ impl MetaStore {
         shared.runtime.timeout(time, asked).await
     }
 
-    /// On the leader: of a state that has all that anybody was told of. `None`: it must be asked again.
+    /// Returns an index that covers every acknowledged command. Returns `None` if this node is not the leader
+    /// or is still applying entries, in which case the caller retries.
     fn decided_index(&self) -> Option<u64> {
         let has_all = self.leader() == Leader::This && !self.shared.is_applying.get();
         has_all.then(|| self.current().index)
     }
 
-    /// Answers another member.
+    /// Handles an RPC from another member and returns the response body.
     pub fn answer(&self, from: NodeId, asked: Asked, body: Vec<u8>) -> Vec<u8> {
         match asked {
             Asked::Messages => {
@@ -252,12 +259,12 @@ impl MetaStore {
         }
     }
 
-    /// Why nothing is decided here any more, if so.
+    /// Returns the error that stopped this node from taking part in Raft, if any.
     pub fn refusal(&self) -> Option<Error> {
         self.shared.refusal.borrow().clone()
     }
 
-    /// Lets another node lead, and ends.
+    /// Transfers leadership if this node is the leader, then stops the driver.
     pub async fn close(&self) -> Result<()> {
         let (done, closed) = flume::bounded(1);
         let _ = self.inbox.send(Input::Stop(done));

@@ -1,4 +1,4 @@
-//! Where shard groups begin and end, and who owns their shards. Pure.
+//! Pure functions that compute the time ranges of shard groups and the placement of their shards.
 
 use hashbrown::HashMap;
 use tidemark_engine::model::{NodeId, ShardGroupId, TIME_MAX};
@@ -8,13 +8,13 @@ use super::data::{OwnerState, ShardInfo, ShardOwner};
 const HOUR: i64 = 3_600 * 1_000_000_000;
 const DAY: i64 = 24 * HOUR;
 
-/// The shortest a retention policy or a shard group may last.
+/// Minimum duration of a retention policy or a shard group.
 pub const DURATION_MIN: i64 = HOUR;
 
-/// ns from 0001-01-01 to 1970-01-01: groups are aligned to the year 1, so that a week starts on a Monday.
+/// Nanoseconds from 0001-01-01 to 1970-01-01. Groups are aligned to year 1 so that weeks start on Monday.
 const YEAR_ONE: i128 = 62_135_596_800 * 1_000_000_000;
 
-/// The span of a policy's groups when nobody said otherwise.
+/// Returns the default shard group duration for a retention period.
 pub fn default_duration(policy_duration: i64) -> i64 {
     if policy_duration == 0 || policy_duration >= 180 * DAY {
         7 * DAY
@@ -25,7 +25,7 @@ pub fn default_duration(policy_duration: i64) -> i64 {
     }
 }
 
-/// The span that is used for the one asked for (0: none was).
+/// Returns the shard group duration to use for `requested`, where 0 selects the default.
 pub fn normalised_duration(asked: i64, policy_duration: i64) -> i64 {
     match asked {
         0 => default_duration(policy_duration),
@@ -33,7 +33,7 @@ pub fn normalised_duration(asked: i64, policy_duration: i64) -> i64 {
     }
 }
 
-/// `[start, end)` of the group that holds `timestamp`.
+/// Returns `[start, end)` of the group that contains `timestamp`.
 pub fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
     let since = timestamp as i128 + YEAR_ONE;
     let start = since - since.rem_euclid(duration as i128) - YEAR_ONE;
@@ -41,16 +41,18 @@ pub fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
     (start.max(i64::MIN as i128) as i64, end as i64)
 }
 
-/// The nodes that a new group is dealt to: without those that are silent, as long as each copy has a node of its own.
+/// Returns the nodes to place a new group on. Unreachable nodes are excluded if enough others remain for the
+/// replication factor.
 pub fn nodes_for(nodes: &[NodeId], silent: &[NodeId], replica_n: u32) -> Vec<NodeId> {
     let heard: Vec<NodeId> = nodes.iter().copied().filter(|node| !silent.contains(node)).collect();
     let wanted = (replica_n.max(1) as usize).min(nodes.len());
     if heard.len() >= wanted { heard } else { nodes.to_vec() }
 }
 
-/// The owners of each shard of a new group: as many shards as make every data node hold equally many, times `slices`.
+/// Returns the owners of each shard of a new group. The shard count is the smallest that gives every data
+/// node the same number, multiplied by `shards_per_node`.
 ///
-/// Every group begins with the same node, so that the rows of a series stay where they are.
+/// Every group starts with the same node, so that a series stays on the same nodes.
 pub fn place(nodes: &[NodeId], replica_n: u32, slices: u32) -> Vec<Vec<NodeId>> {
     if nodes.is_empty() {
         return Vec::new();
@@ -58,7 +60,7 @@ pub fn place(nodes: &[NodeId], replica_n: u32, slices: u32) -> Vec<Vec<NodeId>> 
     let replicas = (replica_n.max(1) as usize).min(nodes.len());
     let positions = (1..=nodes.len())
         .find(|n| (n * replicas).is_multiple_of(nodes.len()))
-        .expect("as many positions as nodes always divide evenly");
+        .expect("the node count itself always divides evenly");
     (0..positions * slices.max(1) as usize)
         .map(|shard| {
             let mut owners: Vec<NodeId> =
@@ -69,10 +71,11 @@ pub fn place(nodes: &[NodeId], replica_n: u32, slices: u32) -> Vec<Vec<NodeId>> 
         .collect()
 }
 
-/// Gives the owners of a new group their slots.
+/// Assigns slots to the owners of a new group.
 ///
-/// A node's slots go on from group to group as if all of its shards were dealt to its cores one after the other. Where each
-/// core gets as many of a group as every other, a series therefore stays on its core, and where not, groups take turns.
+/// A node's slots continue from group to group, as if all its shards were assigned to its cores round-robin.
+/// If a group's shards divide evenly among the cores, a series stays on the same core in every group.
+/// Otherwise successive groups rotate through the cores.
 pub fn with_slots(group: ShardGroupId, placed: Vec<Vec<NodeId>>) -> Vec<Vec<ShardOwner>> {
     let mut held: HashMap<NodeId, u64> = HashMap::new();
     for node in placed.iter().flatten() {
@@ -89,7 +92,8 @@ pub fn with_slots(group: ShardGroupId, placed: Vec<Vec<NodeId>>) -> Vec<Vec<Shar
     placed.into_iter().map(|nodes| nodes.into_iter().map(&mut owner).collect()).collect()
 }
 
-/// Who decides the types of a group's fields: its owners take turns, without those that are silent if there are others.
+/// Chooses a group's field type authority. It rotates among the owners by group id, preferring reachable
+/// ones.
 pub fn registrar(group: ShardGroupId, shards: &[ShardInfo], silent: &[NodeId]) -> Option<NodeId> {
     let mut owners: Vec<NodeId> =
         shards.iter().flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
@@ -126,7 +130,7 @@ mod tests {
         (1..=count).map(NodeId).collect()
     }
 
-    /// How many shards of a group each core of a node has.
+    /// Counts the shards of a group on each core of `node`.
     fn by_core(owners: &[Vec<ShardOwner>], node: NodeId, cores: usize) -> Vec<usize> {
         let mut held = vec![0; cores];
         for owner in owners.iter().flatten().filter(|owner| owner.node == node) {
@@ -150,7 +154,7 @@ mod tests {
                     assert_eq!(
                         held,
                         vec![per_core; cores as usize],
-                        "{count} nodes, {cores} cores, {copies} copies"
+                        "{count} nodes, {cores} cores, {copies} replicas"
                     );
                 }
             }
@@ -182,7 +186,7 @@ mod tests {
             }
             held
         };
-        // A group of one shard, one of three, and those of a node that has more cores now.
+        // Groups with one shard, groups with three, and groups created before the node gained cores.
         assert_eq!((held(1, 3), held(3, 2), held(2, 4)), (vec![1; 3], vec![3; 2], vec![2; 4]));
     }
 
@@ -194,8 +198,8 @@ mod tests {
         };
         assert_eq!(chosen(&[2], 1), [1, 3]);
         assert_eq!(chosen(&[2], 2), [1, 3]);
-        assert_eq!(chosen(&[2], 3), [1, 2, 3], "else a copy would be missing for good");
+        assert_eq!(chosen(&[2], 3), [1, 2, 3], "otherwise a replica would be missing permanently");
         assert_eq!(chosen(&[1, 2, 3], 1), [1, 2, 3]);
-        assert_eq!(chosen(&[1, 3], 5), [1, 2, 3], "no more copies than nodes");
+        assert_eq!(chosen(&[1, 3], 5), [1, 2, 3], "the replication factor is capped at the node count");
     }
 }

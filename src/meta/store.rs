@@ -1,7 +1,8 @@
-//! The catalogue on disk: a journal of the log's entries, which begins with the whole state. Drawn in docs/formats/meta.md.
+//! Persistent storage for Raft: a journal with a snapshot followed by log entries. The format is specified in
+//! docs/formats/meta.md.
 //!
-//! A state replaces all records before it in one step. A journal of a release before the cluster holds commands and states
-//! of one node; it is read as the state of a group of one, and written anew with the first change.
+//! A snapshot atomically replaces all earlier records. A journal from a release without clustering holds the
+//! commands and metadata of one node. It is read as a single-node group and rewritten at the first change.
 
 pub mod stopped;
 
@@ -22,37 +23,37 @@ use super::raft::message::{
     put_configuration, put_entries, put_hard_state, take_configuration, take_entries, take_hard_state,
 };
 
-/// Of the releases before the cluster.
+/// Record kinds from releases without clustering.
 const KIND_COMMAND: u8 = 1;
 const KIND_DATA: u8 = 2;
 
 const KIND_ENTRIES: u8 = 3;
 const KIND_STATE: u8 = 4;
 
-/// Entries between states. A replay of this many takes some milliseconds.
+/// Number of entries between snapshots. Replaying this many takes a few milliseconds.
 pub const ENTRIES_MAX: u64 = 1024;
 
-/// A state is written earlier when the journal outgrows it this many times.
+/// A snapshot is written early if the journal grows to this multiple of the last snapshot's size.
 const GROWTH_MAX: u64 = 8;
 
-/// Below this the journal's size is no reason for a state.
+/// A journal smaller than this never triggers a snapshot by its size.
 const JOURNAL_BYTES_MIN: u64 = 1024 * 1024;
 
-/// The node that had a catalogue before there were clusters.
+/// The node id used by releases without clustering.
 const ONLY_NODE: NodeId = NodeId(1);
 
-/// One per driver.
+/// The Raft journal, owned by the driver.
 pub struct Store<D: Disk> {
     journal: Journal<D>,
-    /// The journal does not begin with a state yet: the next record has to bring one.
+    /// Set while the journal has no snapshot. The next write must include one.
     pub needs_state: bool,
     entries: u64,
     state_bytes: u64,
 }
 
-/// The catalogue as of an index of the log.
+/// A snapshot of the state machine and the configuration at a log index.
 pub struct State {
-    /// This node's number in the group, made once for each journal.
+    /// This node's Raft member id, generated once per journal.
     pub member: u64,
     pub index: u64,
     pub term: u64,
@@ -60,32 +61,33 @@ pub struct State {
     pub catalogue: Catalogue,
 }
 
-/// The numbers at the head of a state.
+/// The header of a snapshot record.
 struct Head {
     member: u64,
     index: u64,
     term: u64,
-    /// Before the first entry that follows.
+    /// Index and term just before the first entry that follows the snapshot.
     log_index: u64,
     log_term: u64,
 }
 
 coded_struct!(Head { member, index, term, log_index, log_term });
 
-/// How a journal without a word begins.
+/// How to initialize a meta store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Beginning {
-    /// As a group of one, whose node this is.
+    /// If the journal is empty, bootstraps a single-node group.
     Alone,
-    /// As nobody, until the group it joins sends its state.
+    /// If the journal is empty, starts without a configuration and waits for a snapshot from the leader.
     Joining,
-    /// So also where the journal has words.
+    /// Behaves like `Join`, but also discards the contents of an existing journal.
     Anew,
 }
 
 impl<D: Disk> Store<D> {
-    /// Reads the journal in `folder`. Damage in it is an error: a catalogue with a hole decides nothing. A last record that is
-    /// not whole is left out, and stands in the report: nobody can tell it from one that was under way.
+    /// Replays the journal in `dir`. Corruption is an error, because Raft cannot continue from a log with a
+    /// gap. A torn last record is skipped and listed in the report, because it is indistinguishable from an
+    /// interrupted write.
     pub async fn open(
         disk: D,
         folder: &str,
@@ -124,14 +126,15 @@ impl<D: Disk> Store<D> {
         Ok((store, state, log, report))
     }
 
-    /// Makes entries and the hard state durable, in one record.
+    /// Persists the entries and the hard state in one record.
     pub async fn append(&mut self, hard_state: &HardState, entries: &[Entry]) -> Result<(), Error> {
         self.journal.append(&entries_record(hard_state, entries)).await?;
         self.entries += entries.len() as u64;
         Ok(())
     }
 
-    /// Replaces all there is by a state and the entries to go on with, in one step. Those begin behind `log`: index and term.
+    /// Atomically replaces the journal with a snapshot and `entries`. `log_base` is the index and term just
+    /// before the first of those entries.
     pub async fn replace(
         &mut self,
         state: &State,
@@ -151,13 +154,13 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Whether the entries have become so many that a state should replace them.
+    /// Returns whether the journal has grown enough to be compacted into a snapshot.
     pub fn wants_state(&self) -> bool {
         let outgrown = self.state_bytes.saturating_mul(GROWTH_MAX).max(JOURNAL_BYTES_MIN);
         self.entries >= ENTRIES_MAX || self.journal.live_bytes() > outgrown
     }
 
-    /// Why nothing is written any more, if so.
+    /// Returns the error that stopped the journal from accepting writes, if any.
     pub fn refusal(&self) -> Option<Error> {
         self.journal.refusal()
     }
@@ -174,10 +177,10 @@ fn entries_record(hard_state: &HardState, entries: &[Entry]) -> Vec<u8> {
     record
 }
 
-/// What was read so far.
+/// The state accumulated during journal replay.
 #[derive(Default)]
 struct Found {
-    /// From records of the releases before the cluster.
+    /// Metadata from records of releases without clustering.
     data: Data,
     state: Option<State>,
     state_bytes: u64,
@@ -186,11 +189,11 @@ struct Found {
 
 impl Found {
     fn take(&mut self, body: &[u8]) -> Result<(), Malformed> {
-        let (kind, mut rest) = body.split_first().ok_or(Malformed("an empty record"))?;
+        let (kind, mut rest) = body.split_first().ok_or(Malformed("empty record"))?;
         match (*kind, self.state.is_some()) {
             (KIND_COMMAND, false) => {
                 let command = codec::decode_command(rest)?;
-                apply(&mut self.data, &command).map_err(|_| Malformed("a command that is refused"))?;
+                apply(&mut self.data, &command).map_err(|_| Malformed("stored command failed to apply"))?;
             }
             (KIND_DATA, false) => self.data = codec::decode_data(rest)?,
             (KIND_STATE, _) => {
@@ -205,16 +208,17 @@ impl Found {
                 self.log.hard_state = take_hard_state(&mut rest)?;
                 let entries = take_entries(&mut rest)?;
                 if !rest.is_empty() || !self.log.append(&entries) {
-                    return Err(Malformed("entries that do not follow"));
+                    return Err(Malformed("log entries are not contiguous"));
                 }
             }
-            _ => return Err(Malformed("a record of unknown kind, or out of place")),
+            _ => return Err(Malformed("unknown or unexpected record kind")),
         }
         Ok(())
     }
 }
 
-/// The state of a journal that has none: of a release before the cluster, or new.
+/// Builds the initial state for a journal without a snapshot, which is either new or from a release without
+/// clustering.
 fn begin(member: u64, data: Data, beginning: Beginning) -> (State, Log) {
     let is_new = data.index == 0;
     if is_new && beginning != Beginning::Alone {
@@ -223,7 +227,7 @@ fn begin(member: u64, data: Data, beginning: Beginning) -> (State, Log) {
         return (state, Log::default());
     }
     let members = ConfState { voters: vec![member], ..ConfState::default() };
-    // The library takes 0 for "nothing yet".
+    // The Raft library reserves index 0 for an empty log.
     let (index, term) = (data.index.max(1), 1);
     let catalogue = Catalogue::new(data, vec![(member, ONLY_NODE)]);
     let log = Log::after(index, term, members.clone());

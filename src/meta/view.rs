@@ -1,8 +1,8 @@
-//! A core's read-only copy of the catalogue.
+//! A core's read-only view of the cluster metadata.
 //!
-//! One per core; ends with it. The state itself is immutable and shared; a newer one replaces it whole. The core that
-//! decides answers a command only after every core of the node has the state it led to, so that whoever saw the answer
-//! sees its effect on every connection.
+//! Each core has one view. The metadata is immutable and shared, and an update replaces it entirely. A
+//! command is acknowledged only after every core of the node has installed its result, so a client sees the
+//! effect on every connection.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use tidemark_engine::wait::Signal;
 
 use super::data::Data;
 
-/// Cheap to clone within its core.
+/// A handle to a core's current metadata. It is cheap to clone within that core.
 #[derive(Clone, Default)]
 pub struct View {
     data: Rc<RefCell<Arc<Data>>>,
@@ -24,12 +24,12 @@ impl View {
         Self { data: Rc::new(RefCell::new(data)), installed: Signal::new() }
     }
 
-    /// The state now. Keep it for one request, not longer.
+    /// Returns the current metadata. Hold it for no longer than one request.
     pub fn current(&self) -> Arc<Data> {
         self.data.borrow().clone()
     }
 
-    /// Takes over a newer state; an older one is left aside.
+    /// Installs `data` unless it is older than the current metadata.
     pub fn install(&self, data: Arc<Data>) {
         let mut current = self.data.borrow_mut();
         if data.index >= current.index {
@@ -38,7 +38,7 @@ impl View {
         }
     }
 
-    /// Waits for the state with this index, or a newer one.
+    /// Waits until the metadata has reached `index`.
     pub async fn reached(&self, index: u64) {
         self.installed.until(|| self.data.borrow().index >= index).await;
     }

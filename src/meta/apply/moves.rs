@@ -1,7 +1,9 @@
-//! Shards go to nodes that have fewer, as to one that joined later: [`wanted`] tells the leader which, and the commands do it.
+//! Rebalancing: moves shards to nodes that have fewer, such as a newly added node. The leader calls
+//! [`plan_moves`] and proposes the result.
 //!
-//! The new owner joins, and fetches what there is. Until it has everything the former one answers as before; then it leaves: it still gets the
-//! writes of nodes that do not know yet, and when all know, it has no part in the shard any more.
+//! The new owner starts as `Joining` and copies the shard, while the old owner keeps serving it. After the
+//! copy, the old owner only receives writes from nodes with stale metadata. It is removed once every node has
+//! seen the change.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +14,12 @@ use crate::meta::command::{Outcome, ShardMove};
 use crate::meta::data::*;
 use crate::meta::shard_group;
 
-/// Shards that move at once: each waits until all nodes know of it, and together they wait once.
+/// Maximum number of concurrent moves. Each move waits until all nodes know of it, and a batch shares that
+/// wait.
 const TOGETHER_MAX: usize = 16;
 
-/// What should move so that all nodes have equally many of the shards that are complete. Nothing, while some are still on their way.
+/// Plans moves that even out the number of historical shards per node. Returns none while earlier moves are
+/// in progress.
 pub fn wanted(data: &Data, silent: &[NodeId], now: i64) -> Vec<ShardMove> {
     let nodes = data.nodes.iter().filter(|node| node.is_data && !silent.contains(&node.id));
     let mut held: BTreeMap<NodeId, usize> = nodes.map(|node| (node.id, 0)).collect();
@@ -34,7 +38,7 @@ pub fn wanted(data: &Data, silent: &[NodeId], now: i64) -> Vec<ShardMove> {
                 && !shard.is_on(to)
                 && !moves.iter().any(|one| one.shard == shard.id && one.group == group.id)
         };
-        // Of the group that has most to gain, and of those the newest: it is asked the most.
+        // Prefer the most unbalanced group, then the newest, because it is queried most.
         let gain = |group: &ShardGroupInfo| {
             let on = |node| group.shards.iter().filter(|shard| shard.is_on(node)).count();
             on(from).saturating_sub(on(to))
@@ -51,7 +55,7 @@ pub fn wanted(data: &Data, silent: &[NodeId], now: i64) -> Vec<ShardMove> {
     moves
 }
 
-/// The nodes with the most and the fewest.
+/// Returns the nodes with the most and the fewest shards.
 fn ends(held: &BTreeMap<NodeId, usize>) -> Option<(NodeId, NodeId)> {
     let most = held.iter().max_by_key(|(_, count)| **count)?;
     let least = held.iter().min_by_key(|(_, count)| **count)?;
@@ -62,7 +66,7 @@ fn is_uneven(held: &BTreeMap<NodeId, usize>) -> bool {
     held.values().max().zip(held.values().min()).is_some_and(|(most, least)| most - least > 1)
 }
 
-/// Moves that are not possible any more are left out.
+/// Starts the given moves, skipping any that are no longer possible.
 pub fn move_shards(data: &mut Data, moves: &[ShardMove]) -> Outcome {
     let epoch = data.index;
     for ShardMove { group, shard, from, to } in moves {
@@ -85,7 +89,8 @@ pub fn move_shards(data: &mut Data, moves: &[ShardMove]) -> Outcome {
     Outcome::default()
 }
 
-/// Owners that leave, of shards whose new ones have everything, and that all nodes know of up to an index.
+/// Returns the leaving owners whose replacements have finished copying, for shards last changed at or before
+/// `index`. All nodes must have applied `index`.
 pub fn leaving(data: &Data, index: u64) -> Vec<(ShardGroupId, ShardId, NodeId)> {
     let shards = data.live_shards().filter(|(_, shard)| shard.epoch <= index);
     let all = shards.flat_map(|(group, shard)| {
@@ -103,13 +108,13 @@ pub fn note_left(data: &mut Data, left: &[(ShardGroupId, ShardId, NodeId)]) -> O
     Outcome::default()
 }
 
-/// The leader sees that the shard gets another copy.
+/// Removes a corrupt replica. The leader later assigns a new owner to the shard.
 pub fn give_up_copy(data: &mut Data, group: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
     take_out(data, group, shard, node, OwnerState::Serving);
     Outcome::default()
 }
 
-/// Takes an owner in this state out of a shard, if others have everything.
+/// Removes an owner that is in `state` from a shard, provided that another owner has a complete replica.
 fn take_out(data: &mut Data, group: ShardGroupId, shard: ShardId, node: NodeId, state: OwnerState) {
     let epoch = data.index;
     let Some(group) = live_group_mut(data, |one| one.id == group) else { return };
@@ -142,7 +147,7 @@ mod tests {
         data.nodes.iter().map(|node| data.shards_of(node.id).count()).collect()
     }
 
-    /// Everything that is on its way arrives, and whoever is to leave does.
+    /// Completes all copies in progress and removes the leaving owners.
     fn settle(data: &mut Data) {
         let joining: Vec<_> = data
             .live_shards()
@@ -169,14 +174,17 @@ mod tests {
             };
             apply(&mut data, &group).expect("applies");
         }
-        assert_eq!(wanted(&data, &[], LATER), [], "both have everything");
+        assert_eq!(wanted(&data, &[], LATER), [], "both nodes own every shard");
         add_node(&mut data, 3);
-        assert_eq!(wanted(&data, &[], 0), [], "all of it may still be written to");
-        assert_eq!(wanted(&data, &[NodeId(3)], LATER), [], "nobody is there who could take it");
+        assert_eq!(wanted(&data, &[], 0), [], "no shard is historical yet");
+        assert_eq!(wanted(&data, &[NodeId(3)], LATER), [], "the only possible target is unreachable");
         for _ in 0..10 {
             let moves = wanted(&data, &[], LATER);
             apply(&mut data, &Command::MoveShards { moves }).expect("applies");
-            assert!(data.live_shards().all(|(_, shard)| shard.serving().count() == 2), "all copies answer");
+            assert!(
+                data.live_shards().all(|(_, shard)| shard.serving().count() == 2),
+                "every shard keeps two serving replicas"
+            );
             settle(&mut data);
         }
         let held = held(&data);
@@ -200,10 +208,10 @@ mod tests {
             owners(&data)[0],
             [(1, OwnerState::Leaving), (2, OwnerState::Serving), (3, OwnerState::Joining)]
         );
-        assert_eq!(leaving(&data, data.index), [], "it is still needed");
+        assert_eq!(leaving(&data, data.index), [], "the old owner is still needed");
         let left = vec![(group, shard, NodeId(1))];
         apply(&mut data, &Command::NoteLeft { left }).expect("applies");
-        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("it has nothing alone");
+        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("the node holds no sole replica");
         assert_eq!(owners(&data)[0], [(1, OwnerState::Serving), (2, OwnerState::Serving)]);
     }
 
@@ -216,6 +224,6 @@ mod tests {
             apply(&mut data, &Command::GiveUpCopy { group, shard, node: NodeId(node) }).expect("applies");
             assert_eq!(owners(&data)[0].iter().map(|(node, _)| *node).collect::<Vec<_>>(), left);
         }
-        assert!(wants_owners(&data, &[]), "it gets another copy");
+        assert!(wants_owners(&data, &[]), "the shard needs a new replica");
     }
 }

@@ -1,4 +1,5 @@
-//! Who owns shards when nodes come and go: a node that is removed leaves shards with too few copies, and others join as their owners.
+//! Shard ownership across membership changes. Removing a node leaves shards under-replicated, and other nodes
+//! then join as their owners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ pub fn remove_node(data: &mut Data, id: NodeId) -> Result<Outcome, MetaError> {
         let group = Arc::make_mut(group);
         for shard in group.shards.iter_mut().filter(|shard| shard.is_on(id)) {
             shard.owners.retain(|owner| owner.node != id);
-            // Whoever was about to leave has everything: it stays.
+            // A leaving owner still has a complete replica, so it stays.
             let leaving = shard.owners.iter_mut().filter(|owner| owner.state == OwnerState::Leaving);
             leaving.for_each(|owner| owner.state = OwnerState::Serving);
             shard.epoch = epoch;
@@ -48,7 +49,8 @@ pub fn remove_node(data: &mut Data, id: NodeId) -> Result<Outcome, MetaError> {
     Ok(Outcome::default())
 }
 
-/// New owners are those that have the fewest shards of the group, and of those the first.
+/// Adds owners to under-replicated shards. Picks the node with the fewest shards of the group, then the
+/// lowest id.
 pub fn add_owners(data: &mut Data, silent: &[NodeId]) -> Outcome {
     let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
     let epoch = data.index;
@@ -81,7 +83,7 @@ pub fn add_owners(data: &mut Data, silent: &[NodeId]) -> Outcome {
     Outcome::default()
 }
 
-/// Whether [`add_owners`] would find something to do.
+/// Returns whether [`add_owners`] would change anything.
 pub fn wants_owners(data: &Data, silent: &[NodeId]) -> bool {
     let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
     let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
@@ -96,7 +98,7 @@ pub fn wants_owners(data: &Data, silent: &[NodeId]) -> bool {
     })
 }
 
-/// The shard's epoch stays as long as writes go to the same nodes as before.
+/// Marks a joining owner as serving. The shard's epoch changes only if writes now go to different nodes.
 pub fn note_copied(data: &mut Data, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
     let epoch = data.index;
     each_live_group(data, |_, group| {
@@ -117,7 +119,7 @@ fn lacks_copies(group: &ShardGroupInfo, wanted: usize) -> bool {
     group.shards.iter().any(|shard| shard.owners.len() < wanted)
 }
 
-/// Gives each live group, with the copies its policy wants; only what is changed is copied.
+/// Calls `visit` with each live shard group and its replication factor. Copies only the policies that change.
 fn each_live_group(data: &mut Data, mut act: impl FnMut(u32, &mut Arc<ShardGroupInfo>)) {
     for database in &mut data.databases {
         for at in 0..database.retention_policies.len() {
@@ -153,7 +155,7 @@ pub(super) mod tests {
         apply(data, &node).expect("a node");
     }
 
-    /// A group with two copies of each shard on these nodes.
+    /// Builds a cluster of `nodes` nodes with one shard group and a replication factor of 2.
     pub fn cluster(nodes: u64) -> Data {
         let mut data = Data::default();
         (1..=nodes).for_each(|id| add_node(&mut data, id));
@@ -179,7 +181,7 @@ pub(super) mod tests {
     fn shards_of_a_node_that_is_removed_get_new_owners_that_serve_when_they_have_all() {
         let mut data = cluster(4);
         assert!(!wants_owners(&data, &[]));
-        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("others have copies");
+        apply(&mut data, &Command::RemoveNode { id: NodeId(3) }).expect("other nodes have replicas");
         assert!(data.node(NodeId(3)).is_none() && owners(&data).iter().any(|owners| owners.len() == 1));
         let left = [1, 2, 4].map(NodeId);
         assert!(data.live_shards().all(|(group, _)| left.contains(&group.registrar)));
@@ -198,7 +200,7 @@ pub(super) mod tests {
         }
         assert!(owners(&data).iter().flatten().all(|(_, state)| *state == OwnerState::Serving));
         assert!(!wants_owners(&data, &[]));
-        // Nobody's cores get two shards where others get none.
+        // Slots are distinct on each node, so its shards spread evenly over its cores.
         for node in left {
             let mut slots: Vec<u64> = data.shards_of(node).map(|(.., owner)| owner.slot).collect();
             slots.sort_unstable();
@@ -210,10 +212,10 @@ pub(super) mod tests {
     #[test]
     fn a_node_with_the_only_copy_of_something_stays() {
         let mut data = cluster(2);
-        apply(&mut data, &Command::RemoveNode { id: NodeId(2) }).expect("the other has copies");
+        apply(&mut data, &Command::RemoveNode { id: NodeId(2) }).expect("node 1 has replicas");
         let refused = apply(&mut data, &Command::RemoveNode { id: NodeId(1) }).unwrap_err().to_string();
-        assert!(refused.starts_with("node 1 has the only copy of 2 shards, "), "{refused}");
+        assert!(refused.starts_with("node 1 has the only replica of 2 shards, "), "{refused}");
         assert!(apply(&mut data, &Command::RemoveNode { id: NodeId(7) }).is_err());
-        assert!(!wants_owners(&data, &[]), "one node has all there can be");
+        assert!(!wants_owners(&data, &[]), "a single node cannot hold more replicas");
     }
 }

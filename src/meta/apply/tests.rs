@@ -1,4 +1,4 @@
-//! Commands on small catalogues.
+//! Tests of individual commands on small states.
 
 use tidemark_engine::model::TimeRange;
 
@@ -54,11 +54,11 @@ fn a_node_keeps_its_id_as_long_as_it_has_its_token() {
         let joined = Command::Join { node, token, member, version: "1".to_owned() };
         (apply(&mut data, &joined).map(|outcome| outcome.id), data.nodes.len(), data.members.len())
     };
-    assert_eq!(join(1, 100, 4), (Ok(1), 1, 1), "it was there before there were tokens");
+    assert_eq!(join(1, 100, 4), (Ok(1), 1, 1), "a node that predates tokens");
     assert_eq!(join(0, 200, 5), (Ok(2), 2, 2));
-    assert_eq!(join(0, 200, 5), (Ok(2), 2, 2), "asked again, since no answer came");
-    assert_eq!(join(2, 200, 6), (Ok(2), 2, 2), "its meta folder is new");
-    assert_eq!(join(2, 300, 7), (Err(MetaError::NodeNotFound), 2, 2), "somebody else");
+    assert_eq!(join(0, 200, 5), (Ok(2), 2, 2), "a retry after a lost response");
+    assert_eq!(join(2, 200, 6), (Ok(2), 2, 2), "the meta directory was recreated");
+    assert_eq!(join(2, 300, 7), (Err(MetaError::NodeNotFound), 2, 2), "the id belongs to another token");
     assert_eq!(join(0, 300, 7), (Ok(3), 3, 3));
     let members: Vec<u64> = data.members.iter().map(|info| info.member).collect();
     assert_eq!((members, data.nodes[1].cores), (vec![4, 6, 7], 6));
@@ -119,12 +119,12 @@ fn a_group_takes_a_span_of_its_own_and_leaves_others_theirs() {
             slices: 1,
         };
         let id = ShardGroupId(apply(&mut data, &command).expect("a group").id);
-        let group = data.live_group(id).expect("it lives");
+        let group = data.live_group(id).expect("the group is live");
         (id.0, group.start, group.end)
     };
     assert_eq!(over(100, 200), (1, 100, 200));
     assert_eq!(over(50, 150), (2, 50, 100));
-    assert_eq!(over(150, 900), (1, 100, 200), "whoever wants the rest asks for it");
+    assert_eq!(over(150, 900), (1, 100, 200), "the group that contains the start is returned");
     assert_eq!(over(i64::MAX - 5, i64::MAX), (3, i64::MAX - 5, i64::MAX));
 }
 
@@ -177,8 +177,8 @@ fn what_is_known_of_a_continuous_query_ends_with_it() {
     };
     apply(&mut data, &create_query).expect("created");
     let note = Command::NoteContinuousQueryRuns { runs: vec![run("cq"), run("gone")] };
-    apply(&mut data, &note).expect("noted");
-    apply(&mut data, &note).expect("noted again");
+    apply(&mut data, &note).expect("recorded");
+    apply(&mut data, &note).expect("recorded again");
     assert_eq!(data.continuous_query_runs, vec![run("cq")]);
     let drop = Command::DropContinuousQuery { database: "db".to_owned(), name: "cq".to_owned() };
     apply(&mut data, &drop).expect("dropped");
@@ -210,7 +210,7 @@ fn the_decision_about_types_goes_to_an_owner_that_is_heard_of() {
     assert_eq!(moved(&[3]), 2);
     assert_eq!(moved(&[2]), 3);
     assert_eq!(moved(&[2, 3]), 1);
-    assert_eq!(moved(&[2, 3]), 1, "once is enough");
+    assert_eq!(moved(&[2, 3]), 1, "repeating the command changes nothing");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_dropped_shard_leaves_its_slot_with_a_new_id() {
     let policy = data.retention_policy("db", "").expect("policy");
     let shards = &policy.shard_groups[0].shards;
     assert_eq!((shards[0].id, shards[1].id), (ShardId(3), ShardId(2)));
-    assert_eq!(shards[0].epoch, data.index, "whoever writes to the old one must hear of it");
+    assert_eq!(shards[0].epoch, data.index, "writers to the old shard must see a new epoch");
     assert!(shards[1].epoch < data.index);
 }
 
@@ -252,7 +252,7 @@ fn a_delete_is_pending_until_every_node_with_data_has_carried_it_out() {
         apply(data, &Command::StartDelete { version: (7, 2), asked: NodeId(2), target }).unwrap().id
     };
     let id = start(&mut data, TimeRange::new(i64::MAX / 2, i64::MAX));
-    assert_eq!(data.pending_deletes[0].left, [], "nobody has data of that time");
+    assert_eq!(data.pending_deletes[0].left, [], "no node has data in that range");
     apply(&mut data, &Command::NoteDelete { id, done: Vec::new() }).unwrap();
     let id = start(&mut data, TimeRange::ALL);
     assert_eq!(data.pending_deletes[0].left, [NodeId(1), NodeId(2)]);

@@ -1,6 +1,6 @@
-//! States as releases before the cluster wrote them: a shard has a list of nodes, each of which holds all of it.
+//! Decodes metadata from releases without clustering, in which a shard only has a list of node ids.
 //!
-//! Format 1 is the same without the runs of continuous queries, which are the last thing.
+//! Format 1 is format 2 without the last field, the continuous query runs.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub struct State {
     continuous_query_runs: Vec<ContinuousQueryRun>,
 }
 
-/// Of a node that was alone: its start gives up what was under way.
+/// A pending delete of a single-node server, which abandons it at the next startup.
 struct Delete {
     id: u64,
     target: DeleteTarget,
@@ -160,7 +160,8 @@ mod tests {
     use crate::meta::Command;
     use tidemark_engine::model::TimeRange;
 
-    /// What the last release of this format wrote after [`commands`] but the later ones, and the command below.
+    /// Metadata written by the last format 2 release after applying [`commands`], except those added later,
+    /// and the `CreateShardGroup` in the test below.
     const WRITTEN: &str = "\
         020c63010103683a3103683a3201010201020264620272700203076175746f67656e008080c892ff839302010102ffffe7beb6ef75\
         8080e0d3c8949d010003030101040101050101000402727080808a978ca3038080c58bc6d101010101ffffc48bc6d1010000020101\
@@ -199,7 +200,7 @@ mod tests {
             silent: Vec::new(),
         };
         apply(&mut today, &group).expect("applies");
-        // It knows no epochs.
+        // Format 2 has no epochs.
         for policy in &mut Arc::make_mut(&mut today.databases[0]).retention_policies {
             for group in &mut Arc::make_mut(policy).shard_groups {
                 Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.epoch = 0);
@@ -214,7 +215,7 @@ mod tests {
     fn a_state_of_the_first_format_has_no_runs() {
         let mut data = Data::default();
         apply(&mut data, &Command::Found { cluster_id: 7 }).expect("applies");
-        // Format, index, cluster, no nodes, databases, users, deletes; no numbers given.
+        // Format, index and cluster id; no nodes, databases, users or deletes; all id counters zero.
         assert_eq!(decode_data(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0]), Ok(data.clone()));
         assert_eq!(decode_data(&[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), Ok(data));
         assert!(decode_data(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());

@@ -1,6 +1,7 @@
-//! What every member makes of the log: the state, which proposals were decided, and which node is which member.
+//! The Raft state machine: the cluster metadata, recently committed proposals, and the node id of each
+//! member.
 //!
-//! The same entries give the same catalogue everywhere.
+//! Applying the same entries produces the same state on every node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,30 +15,30 @@ use crate::meta::apply::apply;
 use crate::meta::codec::{decode_data, encode_data};
 use crate::meta::{Command, Data, MetaError, Outcome};
 
-/// Decided proposals that are remembered. A proposal is repeated for seconds: as long as fewer than this are decided
-/// meanwhile, none is carried out twice.
+/// Number of committed proposals remembered for deduplication. A proposal is retried for some seconds, and it
+/// is applied only once provided that fewer than this many are committed in that time.
 const DECIDED_MAX: usize = 4_096;
 
-/// A proposal's name for ever: who asks, and its so-manieth.
+/// Uniquely identifies a proposal by its proposer and a sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ProposalId {
-    /// Random, made anew with each start of a node.
+    /// Random value, chosen at each startup of the proposing node.
     pub asker: u64,
     pub number: u64,
 }
 
-/// What an entry of the log carries.
+/// The payload of a normal log entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Proposal {
     pub id: ProposalId,
     pub command: Command,
 }
 
-/// What became of a proposal.
+/// The recorded outcome of a committed proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decided {
     id: ProposalId,
-    /// `None`: it was refused.
+    /// The [`Outcome::id`], or `None` if the command was rejected.
     pub outcome: Option<u64>,
 }
 
@@ -48,7 +49,7 @@ coded_struct!(Decided { id, outcome });
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Catalogue {
     pub data: Arc<Data>,
-    /// Member and node.
+    /// Pairs of Raft member id and node id.
     pub nodes: Vec<(u64, NodeId)>,
     decided: VecDeque<Decided>,
 }
@@ -72,12 +73,12 @@ impl Catalogue {
         Ok(Self { nodes, decided: decided.into(), data: Arc::new(decode_data(bytes)?) })
     }
 
-    /// What became of a proposal, as long as it is remembered.
+    /// Looks up a committed proposal that is still in the deduplication window.
     pub fn decided(&self, id: ProposalId) -> Option<Decided> {
         self.decided.iter().rev().find(|decided| decided.id == id).copied()
     }
 
-    /// Carries out the proposal at an index of the log. `None`: it was decided before.
+    /// Applies the proposal at log index `index`. Returns `None` if it is a duplicate.
     pub fn decide(&mut self, index: u64, proposal: &Proposal) -> Option<Result<Outcome, MetaError>> {
         if self.decided(proposal.id).is_some() {
             return None;
@@ -100,7 +101,7 @@ impl Catalogue {
         self.nodes.iter().find(|(known, _)| *known == member).map(|(_, node)| *node)
     }
 
-    /// Takes over which node a new member is, and forgets those that are gone.
+    /// Records the node ids of new members and removes those of former members.
     pub fn note(&mut self, changes: &[Change], members: &ConfState) {
         for change in changes {
             if self.node_of(change.member).is_none() {
@@ -112,7 +113,7 @@ impl Catalogue {
     }
 }
 
-/// What a member is to be.
+/// A member's role after a configuration change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seat {
     Voter,
@@ -120,7 +121,7 @@ pub enum Seat {
     None,
 }
 
-/// One change of the members, as it stands in the log.
+/// One membership change, as stored in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
     pub member: u64,
@@ -138,19 +139,20 @@ impl Coded for Seat {
             0 => Ok(Self::Voter),
             1 => Ok(Self::Learner),
             2 => Ok(Self::None),
-            _ => Err(Malformed("seat of a member")),
+            _ => Err(Malformed("invalid member role")),
         }
     }
 }
 
 coded_struct!(Change { member, node, seat });
 
-/// The changes of an entry; none: the library ends a joint configuration.
+/// Decodes the changes in an entry's context. The context is empty when the library leaves a joint
+/// configuration.
 pub fn changes_of(context: &[u8]) -> Result<Vec<Change>, Malformed> {
     if context.is_empty() { Ok(Vec::new()) } else { coded::whole(context) }
 }
 
-/// The same in the library's words.
+/// Converts membership changes to the Raft library's type.
 pub fn as_conf_change(changes: &[Change]) -> ConfChangeV2 {
     let mut all = ConfChangeV2::default();
     for change in changes {

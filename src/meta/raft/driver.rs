@@ -1,10 +1,11 @@
-//! The task that owns the Raft library and the journal. One step follows the other:
-//! 1. Hear: proposals, messages of other members, the clock.
-//! 2. What the library wants to keep goes to the journal, in one record. What it says that depends on that goes out after.
-//! 3. Apply what is committed, tell the cores of the new state, and answer whoever proposed it.
+//! The task that owns the Raft library and the journal. Each iteration has three steps:
+//! 1. Receive proposals, messages from other members, and ticks.
+//! 2. Persist new entries and the hard state in one journal record, then send the messages that depend on
+//!    them.
+//! 3. Apply committed entries, publish the new state to the cores, and reply to the proposers.
 //!
-//! Meanwhile the library is left alone, and what arrives waits in the inbox. A group of one needs no clock: its only voter
-//! takes the lead when there is something to decide.
+//! New input waits in the inbox during steps 2 and 3. A single-node group needs no ticks, because its only
+//! voter campaigns when it has a proposal.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -28,31 +29,32 @@ use crate::meta::Command;
 use crate::meta::store::{State, Store};
 use crate::runtime::Priority;
 
-/// The library's unit of time. A leader is missed after [`ELECTION_TICKS`] to twice as many of them. Every heartbeat wakes
-/// all nodes.
+/// The Raft tick interval. The election timeout is between one and two times [`ELECTION_TICKS`]. Every
+/// heartbeat wakes all nodes.
 const TICK: Duration = Duration::from_millis(100);
 const ELECTION_TICKS: usize = 5;
 const HEARTBEAT_TICKS: usize = 2;
 
-/// A leader that stops waits so long for another to lead.
+/// How long a leader that is shutting down waits for the leadership transfer.
 const GIVE_WAY_MAX: Duration = Duration::from_secs(1);
 
-/// Entries kept behind the state for members that were away for a moment, and their bytes.
+/// Limits on the applied entries that are retained after a snapshot, so that briefly absent members can catch
+/// up.
 const KEPT_ENTRIES: usize = 1_000;
 const KEPT_BYTES: usize = 256 * 1024;
 
-/// Bytes of entries in one message, messages in flight to a member, and bytes not yet committed.
+/// Limits on entry bytes per message, messages in flight per member, and uncommitted bytes.
 const MESSAGE_BYTES: u64 = 64 * 1024;
 const MESSAGES_IN_FLIGHT: usize = 32;
 const UNCOMMITTED_BYTES: u64 = 1024 * 1024;
 
-/// What the driver hears.
+/// A request to the driver.
 pub enum Input {
     Propose {
         command: Command,
         answer: flume::Sender<Decision>,
     },
-    /// A proposal of another node, for the leader.
+    /// A proposal that another node forwarded to the leader.
     Forwarded(Vec<u8>),
     Messages {
         from: NodeId,
@@ -61,20 +63,20 @@ pub enum Input {
     Stop(flume::Sender<Result<()>>),
 }
 
-/// What became of messages that were sent.
+/// Reports whether a batch of messages was delivered.
 struct Sent {
     member: u64,
-    /// They were one, with a whole state.
+    /// Whether the batch was a single snapshot message.
     is_state: bool,
     has_arrived: bool,
 }
 
-/// One per process, on core 0.
+/// The Raft driver. Each process has one, on core 0.
 pub struct Driver<D: Disk> {
     pub(super) raw: RawNode<Log>,
     store: Store<D>,
     pub(super) catalogue: Catalogue,
-    /// As of the last entry applied.
+    /// The configuration as of the last applied entry.
     pub(super) members: ConfState,
     applied: u64,
     pub(super) shared: Rc<Shared>,
@@ -82,12 +84,12 @@ pub struct Driver<D: Disk> {
     tell: flume::Sender<Applied>,
     sent: (flume::Sender<Sent>, flume::Receiver<Sent>),
     proposals: Proposals,
-    /// Where members are that the catalogue does not name yet.
+    /// Node ids learned from incoming messages, for members that the state machine does not list yet.
     routes: HashMap<u64, NodeId>,
     pub(super) heard_ns: HashMap<u64, u64>,
     ticked_ns: u64,
     pub(super) members_seen_ns: u64,
-    /// Asked to end, and since when.
+    /// The pending stop request and the time it arrived.
     stop: Option<(flume::Sender<Result<()>>, u64)>,
 }
 
@@ -105,7 +107,8 @@ fn raw_node(member: u64, applied: u64, log: Log) -> Result<RawNode<Log>> {
         ..Config::default()
     };
     let silent = slog::Logger::root(slog::Discard, slog::o!());
-    RawNode::new(&config, log, &silent).map_err(|error| Error::Invalid(format!("catalogue: {error}")))
+    RawNode::new(&config, log, &silent)
+        .map_err(|error| Error::Invalid(format!("failed to start Raft: {error}")))
 }
 
 /// Counts the voters, except those that a joint configuration is still adding.
@@ -118,7 +121,7 @@ fn is_only_voter(members: &ConfState, member: u64) -> bool {
     members.voters == [member] && members.voters_outgoing.is_empty()
 }
 
-/// Whether others may vote after this entry.
+/// Returns whether the entry is a configuration change that adds a voter.
 fn gives_votes(entry: &Entry) -> bool {
     let changes = changes_of(&entry.context);
     entry.get_entry_type() != EntryType::EntryNormal
@@ -130,11 +133,13 @@ fn nanos(time: Duration) -> u64 {
 }
 
 fn newer_release(what: &str) -> Error {
-    Error::Invalid(format!("the catalogue holds what this release does not know ({what}): run a newer one"))
+    Error::Invalid(format!(
+        "cluster metadata is in a format that this version cannot read ({what}); upgrade Tidemark"
+    ))
 }
 
 impl<D: Disk> Driver<D> {
-    /// Applies what is known to be committed.
+    /// Creates the driver and applies the entries that are known to be committed.
     pub fn new(
         store: Store<D>,
         state: State,
@@ -145,7 +150,7 @@ impl<D: Disk> Driver<D> {
     ) -> Result<Self> {
         let State { member, index, members, catalogue, .. } = state;
         if is_only_voter(&members, member) && !log.all().iter().any(gives_votes) {
-            // What the only voter has on disk is decided.
+            // Every entry that the only voter has persisted is committed.
             log.hard_state.commit = log.last();
         }
         let now_ns = shared.runtime.monotonic_ns();
@@ -199,7 +204,7 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Step 1. `false`: nobody is left who could say anything.
+    /// Waits for input and handles it (step 1). Returns `false` once all handles have been dropped.
     async fn hear(&mut self) -> bool {
         let first = match self.needs_clock() {
             false => Some(self.inbox.recv_async().await),
@@ -229,7 +234,8 @@ impl<D: Disk> Driver<D> {
         true
     }
 
-    /// So many ticks may be taken at once: until a heartbeat is due, or overdue. Waking is most of what an idle node costs.
+    /// Returns how many ticks the driver may sleep through before a heartbeat is due (leader) or overdue
+    /// (follower). Wakeups are the main cost of an idle node.
     fn quiet_ticks(&self) -> u64 {
         let raft = &self.raw.raft;
         let left = match raft.state {
@@ -240,7 +246,7 @@ impl<D: Disk> Driver<D> {
         left.max(1) as u64
     }
 
-    /// How many ticks have passed since this was last asked.
+    /// Returns the number of ticks elapsed since the last call.
     fn take_ticks(&mut self) -> u64 {
         let passed = (self.now_ns() - self.ticked_ns) / nanos(TICK);
         self.ticked_ns += passed * nanos(TICK);
@@ -251,7 +257,7 @@ impl<D: Disk> Driver<D> {
         !self.is_refused() && !self.is_alone() || self.stop.is_some()
     }
 
-    /// Whether no other node belongs to the cluster.
+    /// Returns whether this is the only node in the cluster.
     fn is_alone(&self) -> bool {
         is_only_voter(&self.members, self.shared.member)
             && self.members.learners.is_empty()
@@ -282,7 +288,7 @@ impl<D: Disk> Driver<D> {
             }
             Input::Forwarded(proposal) => {
                 self.lead_if_alone();
-                // One that is dropped comes again.
+                // If the proposal is dropped, its proposer retries it.
                 if self.is_leader() && coded::whole::<Proposal>(&proposal).is_ok() {
                     let _ = self.raw.propose(Vec::new(), proposal);
                 }
@@ -296,11 +302,7 @@ impl<D: Disk> Driver<D> {
         let message = match take_message(bytes, self.shared.member) {
             Ok(message) => message,
             Err(malformed) => {
-                tracing::debug!(
-                    node = from.0,
-                    what = malformed.0,
-                    "a message of the consensus is left aside"
-                );
+                tracing::debug!(node = from.0, reason = malformed.0, "ignoring malformed Raft message");
                 return;
             }
         };
@@ -310,9 +312,10 @@ impl<D: Disk> Driver<D> {
         let is_leaders =
             message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term;
         if is_leaders && message.commit > self.raw.raft.raft_log.last_index() {
-            // It could vote against its own word; and the library would end the process.
-            let reason =
-                "the catalogue's folder is older than what this node has said: remove it, and join anew";
+            // This node has lost acknowledged state, so it could vote twice in a term. The library would also
+            // panic.
+            let reason = "the local Raft log is missing entries that this node already acknowledged; delete \
+                 the meta directory and rejoin the cluster";
             return self.refuse(Error::Invalid(reason.to_owned()));
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_written() {
@@ -321,16 +324,17 @@ impl<D: Disk> Driver<D> {
         self.routes.insert(message.from, from);
         self.heard_ns.insert(message.from, self.now_ns());
         let sender = message.from;
-        // An error is a message that came too late.
+        // An error only means that the message is stale.
         let _ = self.raw.step(message);
         if sender == self.raw.raft.leader_id && self.raw.raft.election_elapsed == 0 {
-            // They passed before the leader was heard.
+            // Discard the ticks that elapsed before this message from the leader.
             self.take_ticks();
         }
         self.draw_patience();
     }
 
-    /// The library draws how long it misses a leader itself, of chance that nobody can repeat.
+    /// Picks the election timeout with the runtime's random source, because the library's own is not
+    /// reproducible.
     fn draw_patience(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
             let more = self.shared.runtime.random() as usize % ELECTION_TICKS;
@@ -338,7 +342,8 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Whether all that the log has is on disk. The library ends the process if the only voter begins to lead before.
+    /// Returns whether the whole log is on disk. The library panics if the only voter becomes leader before
+    /// that.
     fn is_written(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         log.persisted == log.last_index()
@@ -358,8 +363,8 @@ impl<D: Disk> Driver<D> {
         if missed == 0 || self.is_refused() {
             return;
         }
-        // A leader whose disk stood still has to notice that it was not heard. Who follows is not to take its own sleep for
-        // the leader's.
+        // A leader that stalled on its disk must notice that it lost contact with the followers. A follower
+        // must not mistake its own stall for a leader failure.
         let ticks = missed.min(if self.is_leader() { ELECTION_TICKS as u64 } else { self.quiet_ticks() });
         for _ in 0..ticks {
             self.raw.tick();
@@ -370,7 +375,7 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// The only voter leads when it has to decide something.
+    /// Starts an election if this node is the only voter and is not the leader yet.
     fn lead_if_alone(&mut self) {
         let is_alone = is_only_voter(&self.members, self.shared.member);
         if is_alone && !self.is_refused() && !self.is_leader() && self.is_written() {
@@ -387,7 +392,7 @@ impl<D: Disk> Driver<D> {
         let (term, is_leader, now_ns) = (self.raw.raft.term, self.is_leader(), self.now_ns());
         let (leader, shared, raw) = (self.leader_node(), &self.shared, &mut self.raw);
         self.proposals.send(term, is_leader, now_ns, |bytes| match leader {
-            // Without success it has enough to decide, or gives way.
+            // This fails if too many entries are uncommitted or a leadership transfer is in progress.
             _ if is_leader => raw.propose(Vec::new(), bytes).is_ok(),
             None => false,
             Some(node) => {
@@ -411,7 +416,7 @@ impl<D: Disk> Driver<D> {
         self.catalogue.node_of(member).or_else(|| self.routes.get(&member).copied())
     }
 
-    /// Steps 2 and 3, for what the library has ready now.
+    /// Persists and applies the library's current `Ready` (steps 2 and 3).
     async fn work(&mut self) -> Result<()> {
         let mut ready = self.raw.ready();
         let committed = ready.take_committed_entries();
@@ -419,8 +424,9 @@ impl<D: Disk> Driver<D> {
         let (mut early, mut late) = (ready.take_messages(), ready.take_persisted_messages());
         let mut hard_state = ready.hs().unwrap_or(&self.raw.store().hard_state).clone();
         if hard_state.term > self.raw.store().hard_state.term {
-            // The only voter leads without an election. If its term does not reach the disk it leads in the same one again, and
-            // whoever has heard it the first time keeps other entries under the same numbers.
+            // The only voter becomes leader without waiting for votes. If it crashed before persisting its
+            // term, it would reuse that term, and learners would hold different entries with the same index
+            // and term.
             late.append(&mut early);
         }
         self.send(early);
@@ -435,13 +441,13 @@ impl<D: Disk> Driver<D> {
             let (before, state) = (self.raw.store().before(), self.state());
             self.store.replace(&state, before, &hard_state, ready.entries()).await?;
         } else if ready.must_sync() || hard_state.commit > self.raw.store().hard_state.commit {
-            // Also when only more is committed: what this node has shown of the catalogue, it has after any end. Otherwise the
-            // next start could find rows of shards it does not know.
+            // Persist even if only the commit index advanced, so that published metadata survives a crash.
+            // Otherwise the next startup could find rows of unknown shards.
             self.store.append(&hard_state, ready.entries()).await?;
         }
         let log = self.raw.mut_store();
         log.hard_state = hard_state;
-        assert!(log.append(ready.entries()), "BUG: the consensus left a hole in its log");
+        assert!(log.append(ready.entries()), "BUG: Raft produced a gap in its log");
 
         self.send(late);
         let mut light = self.raw.advance_append(ready);
@@ -454,7 +460,8 @@ impl<D: Disk> Driver<D> {
         self.shared.is_applying.set(false);
         self.raw.advance_apply_to(self.applied);
         if self.is_leader() && self.raw.raft.prs().get(self.shared.member).is_none() {
-            // The library lets a leader that was removed go on, deciding nothing, and panics at the next answer.
+            // The library keeps a removed leader in office, where it commits nothing and panics on the next
+            // response.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, 0);
         }
@@ -468,7 +475,7 @@ impl<D: Disk> Driver<D> {
         for message in messages {
             let Some(bytes) = message_bytes(&message) else { continue };
             match message.get_msg_type() {
-                // Large, and the library wants to know what became of it.
+                // Snapshots are large, and the library needs a delivery report for each.
                 MessageType::MsgSnapshot => self.send_bundle(message.to, vec![bytes], true),
                 _ => by_member.entry(message.to).or_default().push(bytes),
             }
@@ -491,7 +498,7 @@ impl<D: Disk> Driver<D> {
         });
     }
 
-    /// The catalogue as of the last entry applied.
+    /// Returns the state as of the last applied entry.
     fn state(&self) -> State {
         let (index, log) = (self.applied, self.raw.store());
         State {
@@ -516,7 +523,7 @@ impl<D: Disk> Driver<D> {
         })
     }
 
-    /// Goes on from a state the leader has sent.
+    /// Replaces the state machine with a snapshot from the leader.
     fn take_over(&mut self, state: State) {
         let old = std::mem::replace(&mut self.catalogue, state.catalogue);
         (self.members, self.applied) = (state.members, state.index);
@@ -557,7 +564,7 @@ impl<D: Disk> Driver<D> {
 
     fn apply_change(&mut self, entry: &Entry) -> Result<()> {
         let changes = changes_of(&entry.context).map_err(|malformed| newer_release(malformed.0))?;
-        // One that does not fit is none, for everybody.
+        // Every member rejects an invalid change in the same way, so it can be ignored.
         if let Ok(members) = self.raw.apply_conf_change(&as_conf_change(&changes)) {
             self.members = members;
             self.catalogue.note(&changes, &self.members);
@@ -565,7 +572,7 @@ impl<D: Disk> Driver<D> {
         Ok(())
     }
 
-    /// Makes the state a member needs, and replaces a long journal by one.
+    /// Builds a snapshot if a member needs one, and compacts the journal if it has grown too long.
     async fn tend_log(&mut self) {
         if self.raw.store().is_snapshot_wanted.take() {
             let state = self.state();
@@ -585,7 +592,7 @@ impl<D: Disk> Driver<D> {
         let Ok(term) = log.term(forgotten) else { return };
         let rest: Vec<Entry> = log.all().iter().filter(|entry| entry.index > forgotten).cloned().collect();
         let hard_state = log.hard_state.clone();
-        // What it replaces is durable already: a state that fails costs room and a longer replay, nothing else.
+        // The old records are durable, so a failed snapshot only costs disk space and a longer replay.
         if self.store.replace(&state, (forgotten, term), &hard_state, &rest).await.is_ok() {
             let log = self.raw.mut_store();
             log.forget(forgotten);
@@ -593,7 +600,7 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Has the voter lead that has most of the log. `false`: there is nobody else.
+    /// Transfers leadership to the most up-to-date voter. Returns `false` if there is no other voter.
     pub(super) fn give_way(&mut self) -> bool {
         let this = self.shared.member;
         let others = self.members.voters.iter().filter(|member| **member != this);
@@ -612,8 +619,8 @@ impl<D: Disk> Driver<D> {
         is_late || self.is_refused() || !self.is_leader() || !self.give_way()
     }
 
-    /// After a step that failed. A full disk may have room again, and a process descriptors: the library begins anew, as after a start. What is not on
-    /// disk was never there.
+    /// Handles a failed iteration. A full disk or a lack of file descriptors may be temporary, so Raft
+    /// restarts from the persisted state and discards the rest. Any other error is fatal.
     fn fail(&mut self, error: Error) {
         if !matches!(error, Error::DiskFull { .. } | Error::Full { .. }) {
             return self.refuse(error);
@@ -630,16 +637,16 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Ends this node's part in the consensus until the next start. What it knows of the catalogue stays.
+    /// Stops taking part in Raft until the next restart. The current metadata remains readable.
     fn refuse(&mut self, error: Error) {
-        tracing::error!(%error, "the catalogue takes no more changes here");
+        tracing::error!(%error, "meta store failed; this node cannot change metadata until it restarts");
         self.proposals.refuse_all(&error);
         self.shared.refusal.borrow_mut().get_or_insert(error);
     }
 
     fn show(&self) {
         let leader = match self.leader_node() {
-            // A new one may not know yet what was decided before it.
+            // A new leader may not know all committed entries until it applies one from its own term.
             _ if self.is_leader() && self.raw.raft.apply_to_current_term() => Leader::This,
             _ if self.is_leader() => Leader::Unknown,
             Some(node) => Leader::Other(node),

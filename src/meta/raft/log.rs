@@ -1,29 +1,30 @@
-//! The log as the library reads it: in memory, what stands in the journal since a little before the last state.
+//! The in-memory Raft log. It mirrors the journal, starting shortly before the last snapshot.
 
 use std::cell::Cell;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-/// What an entry takes beside its data, about.
+/// Approximate size of an entry, excluding its data.
 const ENTRY_BYTES: usize = 24;
 
-/// One per [`super::Driver`]. Holds only what is durable.
+/// The Raft library's storage, owned by the [`super::Driver`]. It holds only durable entries.
 #[derive(Default)]
 pub struct Log {
     pub hard_state: HardState,
-    /// The members as of the index the library starts from; it keeps its own books later.
+    /// The configuration that the library starts from. The library tracks later changes itself.
     pub members: ConfState,
     /// Index and term just before the first entry.
     before: (u64, u64),
     entries: Vec<Entry>,
-    /// For a member whose next entry is gone. Made when it is asked for, gone with the next state that is written.
+    /// A snapshot for members whose next entry was compacted. It is built on demand and dropped at the next
+    /// compaction.
     pub snapshot: Option<Snapshot>,
     pub is_snapshot_wanted: Cell<bool>,
 }
 
 impl Log {
-    /// A log that goes on behind this index and term.
+    /// Creates an empty log that continues after `index` and `term`.
     pub fn after(index: u64, term: u64, members: ConfState) -> Self {
         let mut log = Self { before: (index, term), members, ..Self::default() };
         (log.hard_state.term, log.hard_state.commit) = (term, index);
@@ -34,7 +35,7 @@ impl Log {
         self.before.0 + self.entries.len() as u64
     }
 
-    /// Index and term before the first entry.
+    /// Returns the index and term just before the first entry.
     pub fn before(&self) -> (u64, u64) {
         self.before
     }
@@ -43,7 +44,8 @@ impl Log {
         &self.entries
     }
 
-    /// Adds entries; those that were there at their indexes and behind them are replaced. `false`: there is a hole.
+    /// Appends entries, first truncating any existing ones at or after their first index. Returns `false` if
+    /// they are not contiguous with the log.
     #[must_use]
     pub fn append(&mut self, entries: &[Entry]) -> bool {
         let Some(first) = entries.first() else { return true };
@@ -55,7 +57,7 @@ impl Log {
         true
     }
 
-    /// Forgets the entries up to this index.
+    /// Discards the entries up to and including `index`.
     pub fn forget(&mut self, index: u64) {
         let count = (index.saturating_sub(self.before.0) as usize).min(self.entries.len());
         if let Some(last) = self.entries.drain(..count).next_back() {
@@ -63,7 +65,8 @@ impl Log {
         }
     }
 
-    /// The index up to which entries may be forgotten so that at most `count` and `bytes` stay behind `index`.
+    /// Returns the index to compact to so that at most `count` entries and `bytes` bytes remain at or before
+    /// `index`.
     pub fn keeping(&self, index: u64, count: usize, mut bytes: usize) -> u64 {
         let applied = index.saturating_sub(self.before.0) as usize;
         let mut kept = 0;
@@ -125,7 +128,7 @@ impl Storage for Log {
         let made = self.snapshot.as_ref().filter(|snapshot| {
             let meta = snapshot.get_metadata();
             let members = meta.get_conf_state();
-            // Whoever is not named in it would throw it away.
+            // A member ignores a snapshot whose configuration does not include it.
             let knows = [&members.voters, &members.learners, &members.voters_outgoing]
                 .iter()
                 .any(|list| list.contains(&to));

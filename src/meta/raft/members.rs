@@ -1,8 +1,9 @@
-//! Who is to vote, and who only listens: what the leader changes next.
+//! Chooses the leader's next membership change.
 //!
-//! Every node is a member. Of those that keep the catalogue, the first vote: one of up to two, three of up to four, else
-//! five: an even number would stand still as easily as the odd one before it. A voter that is silent for long, or does not
-//! keep the catalogue any more, gives its vote to one that is there.
+//! Every node is a voter or a learner. The meta nodes with the lowest ids become voters: one voter for up to
+//! two meta nodes, three for up to four, and five otherwise. An even number would tolerate no more failures
+//! than the odd number below it. A voter that has been unreachable for long, or is no longer a meta node, is
+//! replaced by a reachable learner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +16,13 @@ use tidemark_engine::model::coded;
 use super::catalogue::{Change, Seat, as_conf_change};
 use super::driver::Driver;
 
-/// A voter that was not heard for so long gives its vote to another node.
+/// A voter that has been unreachable for this long is replaced.
 const GONE_AFTER: Duration = Duration::from_secs(30);
 
-/// Between two looks at who should vote.
+/// Interval between membership checks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// A member that lacks no more entries than this may vote.
+/// A learner can be promoted if it lags by at most this many entries.
 const CLOSE_ENTRIES: u64 = 20;
 
 /// A node as the leader sees it.
@@ -30,9 +31,9 @@ pub struct Peer {
     pub member: u64,
     pub node: NodeId,
     pub is_meta: bool,
-    /// It was heard not long ago.
+    /// Whether the leader received a message from it within [`VOTER_TIMEOUT`].
     pub is_there: bool,
-    /// It has nearly all of the log.
+    /// Whether it has replicated nearly all of the log.
     pub is_close: bool,
 }
 
@@ -40,12 +41,12 @@ pub struct Peer {
 pub enum Step {
     Nothing,
     Change(Vec<Change>),
-    /// This leader is not to vote any more: another has to lead first.
+    /// The leader itself must be demoted, so it has to transfer leadership first.
     GiveWay,
 }
 
 impl<D: Disk> Driver<D> {
-    /// What the leader does about the members now and then.
+    /// Proposes the next membership change if a check is due. Only the leader calls this.
     pub fn change_members(&mut self, now_ns: u64) {
         let is_due = now_ns >= self.members_seen_ns + LOOK_EVERY.as_nanos() as u64;
         if !is_due || self.raw.raft.has_pending_conf() || self.raw.raft.lead_transferee.is_some() {
@@ -61,7 +62,7 @@ impl<D: Disk> Driver<D> {
         match next_step(&self.members, &peers, this, node_of) {
             Step::Nothing => {}
             Step::Change(changes) => {
-                // Whether it was taken shows when it is applied; until then the same is found again.
+                // If the proposal is dropped, the next check computes the same change again.
                 let _ = self.raw.propose_conf_change(coded::bytes_of(&changes), as_conf_change(&changes));
             }
             Step::GiveWay => {
@@ -81,10 +82,10 @@ impl<D: Disk> Driver<D> {
                 member,
                 node: info.node,
                 is_meta: data.node(info.node).is_some_and(|node| node.is_meta),
-                // One that was never heard has as long as any other.
+                // The timeout of a member that has never been in contact starts now.
                 is_there: *self.heard_ns.entry(member).or_insert(now_ns) >= gone_ns
                     || member == self.shared.member,
-                // Who has nothing yet may forget that it was ever asked.
+                // A member with an empty log has persisted nothing yet, so it could forget its vote.
                 is_close: matched > 0 && matched + CLOSE_ENTRIES >= last_index,
             }
         };
@@ -92,7 +93,7 @@ impl<D: Disk> Driver<D> {
     }
 }
 
-/// The next change of the members, of which `this` leads. `peers` are all nodes, by id.
+/// Returns the next membership change for `leader` to make. `peers` lists all nodes, sorted by id.
 pub fn next_step(members: &ConfState, peers: &[Peer], this: u64, node_of: impl Fn(u64) -> NodeId) -> Step {
     let (voters, learners) = (&members.voters, &members.learners);
     if !members.voters_outgoing.is_empty() {
@@ -151,7 +152,7 @@ mod tests {
         ConfState { voters: voters.to_vec(), learners: learners.to_vec(), ..ConfState::default() }
     }
 
-    /// Members 11, 12 … of the nodes 1, 2 …
+    /// Returns nodes 1, 2, … with member ids 11, 12, …
     fn peers(count: u64) -> Vec<Peer> {
         let peer =
             |id| Peer { member: 10 + id, node: NodeId(id), is_meta: true, is_there: true, is_close: true };
@@ -187,7 +188,7 @@ mod tests {
         let voting = members(&[11, 12, 13], &[14]);
         assert_eq!(step(&voting, &four), [(14, Seat::Voter), (12, Seat::Learner)]);
         four[3].is_there = false;
-        assert_eq!(step(&voting, &four), [], "nobody is left to take its place");
+        assert_eq!(step(&voting, &four), [], "no reachable learner can replace it");
     }
 
     #[test]

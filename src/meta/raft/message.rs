@@ -1,16 +1,15 @@
-//! Bytes of what the consensus sends and stores: written by hand, so that no parser but ours ever sees a peer's bytes.
-//! Drawn in docs/formats/meta.md.
+//! Encoding of Raft messages and log entries, specified in docs/formats/meta.md. It is written by hand so
+//! that only our own parser reads bytes from peers.
 //!
-//! The library takes much for granted of a message, and ends the process where it does not hold: [`take_message`] refuses
-//! all of that.
+//! The Raft library panics on messages that violate its assumptions, so [`decode_message`] rejects them.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
 use tidemark_engine::model::coded::{self, Coded, Malformed, take_byte};
 
-/// Members of a group at most, and of each list in a configuration.
+/// Maximum size of a Raft group, and of each list in a configuration.
 const MEMBERS_MAX: usize = 64;
 
-/// What one member may say to another, by number. The rest of the library's kinds are words between it and its driver.
+/// The message types that members exchange, indexed by wire number. The library's other types are local.
 const KINDS: [MessageType; 10] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
@@ -44,7 +43,7 @@ pub fn take_entry(bytes: &mut &[u8]) -> Result<Entry, Malformed> {
         0 => EntryType::EntryNormal,
         1 => EntryType::EntryConfChange,
         2 => EntryType::EntryConfChangeV2,
-        _ => return Err(Malformed("kind of an entry")),
+        _ => return Err(Malformed("invalid entry type")),
     });
     (entry.index, entry.term) = Coded::take(bytes)?;
     entry.data = Vec::<u8>::take(bytes)?.into();
@@ -57,11 +56,11 @@ pub fn put_entries(out: &mut Vec<u8>, entries: &[Entry]) {
     entries.iter().for_each(|entry| put_entry(out, entry));
 }
 
-/// Entries that follow one another.
+/// Decodes a list of entries and checks that they are consecutive.
 pub fn take_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed> {
     let count = u64::take(bytes)?;
     if count > bytes.len() as u64 {
-        return Err(Malformed("count of entries"));
+        return Err(Malformed("invalid entry count"));
     }
     let entries: Vec<Entry> = (0..count).map(|_| take_entry(bytes)).collect::<Result<_, _>>()?;
     let follow =
@@ -87,7 +86,7 @@ pub fn put_configuration(out: &mut Vec<u8>, members: &ConfState) {
     members.auto_leave.put(out);
 }
 
-/// A configuration without members is that of who has not joined yet.
+/// Decodes and validates a configuration. It is empty on a node that has not joined yet.
 pub fn take_configuration(bytes: &mut &[u8]) -> Result<ConfState, Malformed> {
     let members = ConfState {
         voters: take_members(bytes)?,
@@ -103,7 +102,7 @@ pub fn take_configuration(bytes: &mut &[u8]) -> Result<ConfState, Malformed> {
         || members.learners_next.iter().any(|id| !outgoing.contains(id) || voters.contains(id))
         || voters.is_empty() && members != ConfState::default()
     {
-        return Err(Malformed("configuration"));
+        return Err(Malformed("invalid Raft configuration"));
     }
     Ok(members)
 }
@@ -113,7 +112,7 @@ fn take_members(bytes: &mut &[u8]) -> Result<Vec<u64>, Malformed> {
     let is_sound = |(at, id): (usize, &u64)| *id != 0 && !members[..at].contains(id);
     match members.len() <= MEMBERS_MAX && members.iter().enumerate().all(is_sound) {
         true => Ok(members),
-        false => Err(Malformed("members")),
+        false => Err(Malformed("invalid member list")),
     }
 }
 
@@ -129,7 +128,7 @@ fn take_snapshot(bytes: &mut &[u8]) -> Result<Snapshot, Malformed> {
     let (index, term) = Coded::take(bytes)?;
     let members = take_configuration(bytes)?;
     if index == 0 || members.voters.is_empty() {
-        return Err(Malformed("an empty snapshot"));
+        return Err(Malformed("empty snapshot"));
     }
     let meta = snapshot.mut_metadata();
     (meta.index, meta.term) = (index, term);
@@ -138,7 +137,7 @@ fn take_snapshot(bytes: &mut &[u8]) -> Result<Snapshot, Malformed> {
     Ok(snapshot)
 }
 
-/// `None`: a kind that is for this member's ears only.
+/// Encodes a message. Returns `None` for message types that are local to a member.
 pub fn message_bytes(message: &Message) -> Option<Vec<u8>> {
     let kind = KINDS.iter().position(|kind| *kind == message.get_msg_type())?;
     let has_snapshot = !message.get_snapshot().is_empty();
@@ -167,11 +166,11 @@ pub fn message_bytes(message: &Message) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// A message to the member `this`.
+/// Decodes and validates a message addressed to the member `recipient`.
 pub fn take_message(bytes: &[u8], this: u64) -> Result<Message, Malformed> {
     let bytes = &mut &*bytes;
     let mut message = Message::default();
-    let kind = *KINDS.get(usize::from(take_byte(bytes)?)).ok_or(Malformed("kind of a message"))?;
+    let kind = *KINDS.get(usize::from(take_byte(bytes)?)).ok_or(Malformed("invalid message type"))?;
     let flags = take_byte(bytes)?;
     message.set_msg_type(kind);
     message.reject = flags & IS_REJECTED != 0;
@@ -195,28 +194,28 @@ pub fn take_message(bytes: &[u8], this: u64) -> Result<Message, Malformed> {
         || entries.last().is_some_and(|last| last.term > message.term)
         || !entries.is_empty() && kind != MessageType::MsgAppend
     {
-        return Err(Malformed("entries of a message"));
+        return Err(Malformed("invalid entries in message"));
     }
     message.entries = entries.into();
     if (flags & HAS_SNAPSHOT != 0) != (kind == MessageType::MsgSnapshot) {
-        return Err(Malformed("snapshot of a message"));
+        return Err(Malformed("snapshot flag does not match the message type"));
     }
     if kind == MessageType::MsgSnapshot {
         *message.mut_snapshot() = take_snapshot(bytes)?;
     }
-    // Without a term it would pass for the driver's own word.
+    // The library would treat a message with term 0 as local.
     if !bytes.is_empty()
         || message.to != this
         || message.from == this
         || message.from == 0
         || message.term == 0
     {
-        return Err(Malformed("a message for somebody else"));
+        return Err(Malformed("message has trailing bytes or an invalid recipient, sender or term"));
     }
     Ok(message)
 }
 
-/// Several messages as one.
+/// Combines encoded messages into one RPC body.
 pub fn bundle(messages: &Vec<Vec<u8>>) -> Vec<u8> {
     coded::bytes_of(messages)
 }
@@ -256,7 +255,7 @@ mod tests {
     #[test]
     fn messages_read_back_and_truncated_ones_are_refused() {
         for message in [append(), snapshot()] {
-            let bytes = message_bytes(&message).expect("a message for others");
+            let bytes = message_bytes(&message).expect("not a local message type");
             assert_eq!(take_message(&bytes, 2), Ok(message));
             for length in 0..bytes.len() {
                 assert!(take_message(&bytes[..length], 2).is_err());
@@ -269,18 +268,18 @@ mod tests {
         let refused = |change: fn(&mut Message)| {
             let mut message = append();
             change(&mut message);
-            take_message(&message_bytes(&message).expect("a kind for others"), 2).is_err()
+            take_message(&message_bytes(&message).expect("not a local message type"), 2).is_err()
         };
         assert!(!refused(|_| ()));
         assert!(refused(|message| message.to = 3));
         assert!(refused(|message| message.from = 2));
         assert!(refused(|message| message.term = 0));
         assert!(refused(|message| message.term = 4), "an entry of a later term");
-        assert!(refused(|message| message.index = 6), "a hole before its entries");
-        assert!(refused(|message| message.entries[1].index = 10), "a hole among them");
+        assert!(refused(|message| message.index = 6), "a gap before the entries");
+        assert!(refused(|message| message.entries[1].index = 10), "a gap between the entries");
         let mut snapshot = snapshot();
         snapshot.mut_snapshot().mut_metadata().mut_conf_state().learners = vec![1];
-        assert!(take_message(&message_bytes(&snapshot).expect("for others"), 2).is_err());
+        assert!(take_message(&message_bytes(&snapshot).expect("not a local type"), 2).is_err());
         let mut own = append();
         own.set_msg_type(MessageType::MsgHup);
         assert_eq!(message_bytes(&own), None);

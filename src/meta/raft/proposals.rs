@@ -1,4 +1,4 @@
-//! Commands of this node that are not decided yet: each is sent to the leader, and sent again, until it comes back in the log.
+//! This node's pending proposals. Each is resent to the leader until it appears in the committed log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use super::Decision;
 use super::catalogue::{Catalogue, ProposalId};
 use crate::meta::{Command, Outcome};
 
-/// How long a command may wait for a leader, as clients of InfluxDB's clusters know it.
+/// How long a proposal waits to be committed. Matches the timeout of InfluxDB clusters.
 const PROPOSE_MAX: Duration = Duration::from_secs(10);
 
-/// A proposal is sent again after this long without an answer.
+/// A forwarded proposal is resent if it has no result after this long.
 const PROPOSE_AGAIN: Duration = Duration::from_millis(500);
 
-/// One per [`super::driver::Driver`].
+/// The pending proposals of a [`super::driver::Driver`].
 pub struct Proposals {
-    /// Names this start of the node.
+    /// Random id of this incarnation of the node.
     asker: u64,
     last_number: u64,
     waiting: BTreeMap<u64, Waiting>,
@@ -28,7 +28,7 @@ struct Waiting {
     command: Command,
     answer: flume::Sender<Decision>,
     since_ns: u64,
-    /// In which term it was sent last, and when.
+    /// Term and time of the last send.
     sent: Option<(u64, u64)>,
 }
 
@@ -50,8 +50,8 @@ impl Proposals {
         self.waiting.insert(self.last_number, waiting);
     }
 
-    /// Has `send` take those that are not under way, until it says that it cannot. What the leader has taken in its term is
-    /// under way for as long as that lasts.
+    /// Passes each proposal that is not in flight to `send`, until it returns `false`. On the leader, an
+    /// accepted proposal stays in flight for the rest of the term.
     pub fn send(&mut self, term: u64, is_leader: bool, now_ns: u64, mut send: impl FnMut(Vec<u8>) -> bool) {
         for (&number, waiting) in &mut self.waiting {
             let is_under_way = waiting.sent.is_some_and(|(sent_term, sent_ns)| {
@@ -69,17 +69,18 @@ impl Proposals {
         }
     }
 
-    /// Answers whoever asked, if it was this node.
+    /// Replies to the caller if this node made the proposal.
     pub fn decided(&mut self, id: ProposalId, decision: Decision) {
         if id.asker == self.asker
             && let Some(waiting) = self.waiting.remove(&id.number)
         {
-            // Who asked may be gone.
+            // The caller may have stopped waiting.
             let _ = waiting.answer.send(decision);
         }
     }
 
-    /// After a state that the leader has sent: what was decided in between is known by name only.
+    /// Completes the proposals that an installed snapshot covers. The snapshot records only their ids and
+    /// whether they succeeded.
     pub fn look_up(&mut self, catalogue: &Catalogue) {
         for (number, mut waiting) in std::mem::take(&mut self.waiting) {
             let decided = catalogue.decided(ProposalId { asker: self.asker, number });
@@ -91,7 +92,8 @@ impl Proposals {
                     let outcome = Ok(Outcome { id, ..Outcome::default() });
                     let _ = waiting.answer.send(Decision { outcome, index: catalogue.data.index });
                 }
-                // Refused, but why? Under a new name it is decided again.
+                // The command was rejected, but the error is unknown. Propose it again under a new id to get
+                // one.
                 Some(None) => {
                     waiting.sent = None;
                     self.insert(waiting);
@@ -100,12 +102,12 @@ impl Proposals {
         }
     }
 
-    /// Answers those that have waited for too long.
+    /// Fails the proposals that have timed out.
     pub fn give_up_old(&mut self, now_ns: u64) {
         let oldest_ns = now_ns.saturating_sub(PROPOSE_MAX.as_nanos() as u64);
         self.waiting.retain(|_, waiting| {
             if waiting.since_ns < oldest_ns {
-                let reason = "no leader has answered in time; the command may still be carried out";
+                let reason = "timed out waiting for the Raft leader; the command may still be applied";
                 let _ = waiting.answer.send(Decision::unavailable(reason));
             }
             waiting.since_ns >= oldest_ns

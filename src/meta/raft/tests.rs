@@ -1,8 +1,9 @@
-//! Whole groups in one thread, from a seed: three to five catalogues over a network that loses, doubles, delays and parts, with
-//! kills, power cuts and full disks. `TIDEMARK_RAFT_SEEDS` sets how many seeds are tried, `TIDEMARK_RAFT_SEED` the first.
+//! Deterministic simulation of Raft groups of three to five nodes. The network drops, duplicates, delays and
+//! partitions messages, and nodes suffer kills, power failures and full disks. `TIDEMARK_RAFT_SEEDS` sets the
+//! number of seeds and `TIDEMARK_RAFT_SEED` the first one.
 //!
-//! What must hold: every state any node ever had at an index is the same, nothing acknowledged is lost, nothing is done twice,
-//! and once the faults end all nodes decide and agree within seconds.
+//! The tests check that all nodes have the same state at each index, that no acknowledged command is lost or
+//! applied twice, and that all nodes commit and converge within seconds after the faults end.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,22 +17,22 @@ use super::*;
 use crate::meta::{DeleteTarget, NodeInfo};
 use crate::runtime::sim::Simulation;
 
-/// How long a message that is lost keeps its sender waiting.
+/// How long the sender of a lost message waits.
 const LOST: Duration = Duration::from_millis(800);
 
-/// Once all faults have ended.
+/// Time allowed for recovery after all faults have ended.
 const RECOVERED_MAX: Duration = Duration::from_secs(10);
 
 const FAULTS: u64 = 14;
 
-/// What lies between the nodes.
+/// The simulated network.
 struct Net {
     runtime: Runtime,
-    /// Per node, this life of it.
+    /// The incarnation and store of each running node.
     nodes: RefCell<BTreeMap<NodeId, (u64, MetaStore)>>,
-    /// From whom to whom nothing gets through.
+    /// Blocked links, as (sender, receiver).
     cuts: RefCell<Vec<(NodeId, NodeId)>>,
-    /// Messages in a hundred that are lost, and that come twice.
+    /// Percentage of messages that are lost, and of messages that are duplicated.
     lost: Cell<u64>,
     lives: Cell<u64>,
 }
@@ -77,7 +78,7 @@ impl Link for Wire {
     }
 }
 
-/// What was seen of all nodes.
+/// Observations from all nodes.
 #[derive(Default)]
 struct Book {
     /// The state at each index.
@@ -92,7 +93,7 @@ struct World {
     book: Rc<RefCell<Book>>,
 }
 
-/// A delete that can be told from all others.
+/// Returns a delete command that is identified by `marker`.
 fn marked(marker: &str) -> Command {
     let target = DeleteTarget {
         database: DatabaseId(1),
@@ -125,7 +126,7 @@ impl World {
         self.net.nodes.borrow().get(&node).map(|(_, store)| store.clone())
     }
 
-    /// Starts a node on its disk and notes every state it has.
+    /// Starts a node on its disk and records every state that it applies.
     async fn start(&self, node: NodeId) {
         let life = self.net.lives.replace(self.net.lives.get() + 1);
         let seed = self.net.runtime.random();
@@ -133,7 +134,7 @@ impl World {
         let link = Rc::new(Wire { net: Rc::clone(&self.net), from: node, life });
         let beginning = if node == NodeId(1) { Beginning::Alone } else { Beginning::Joining };
         let opened = MetaStore::open(disk, "meta", beginning, link, self.runtime()).await;
-        let (store, _) = opened.expect("a journal that was cut by a fault opens");
+        let (store, _) = opened.expect("the journal opens after a fault");
         let applied = store.applied();
         note(&self.book, node, store.current());
         self.net.nodes.borrow_mut().insert(node, (life, store));
@@ -148,11 +149,11 @@ impl World {
     fn stop(&self, node: NodeId, is_power: bool) {
         self.net.nodes.borrow_mut().remove(&node);
         let mut disks = self.disks.borrow_mut();
-        let disk = disks.get_mut(&node).expect("it has a disk");
+        let disk = disks.get_mut(&node).expect("the node has a disk");
         *disk = if is_power { disk.crash() } else { disk.kill() };
     }
 
-    /// Has any node tell the others that this one is there, as every start does.
+    /// Proposes `Join` for `node` through a random node, as a real startup does.
     async fn join(&self, node: NodeId) {
         let Some(member) = self.node(node).map(|store| store.member()) else { return };
         loop {
@@ -183,7 +184,7 @@ impl World {
         }
     }
 
-    /// Asks one node after the other for changes, for as long as the faults last.
+    /// Proposes commands through random nodes until the faults end.
     async fn client(self: Rc<Self>, name: u64, is_over: Rc<Cell<bool>>) {
         let nodes = self.disks.borrow().len() as u64;
         for at in 0.. {
@@ -240,7 +241,7 @@ impl World {
         self.runtime().sleep(Duration::from_millis(self.net.below(1_500))).await;
     }
 
-    /// Ends all faults, and waits until every node decides and has the same.
+    /// Ends all faults, then waits until every node can commit a command and all have the same state.
     async fn recover(self: &Rc<Self>, nodes: u64) -> Result<(), String> {
         self.net.cuts.borrow_mut().clear();
         self.net.lost.set(0);
@@ -254,7 +255,7 @@ impl World {
         }
         let deciding = async {
             for node in (1..=nodes).map(NodeId) {
-                let store = self.node(node).expect("all are up");
+                let store = self.node(node).expect("node is up");
                 while store.propose(marked("last")).await.outcome.is_err() {}
             }
             loop {
@@ -281,7 +282,7 @@ impl World {
         self.runtime()
             .timeout(RECOVERED_MAX, deciding)
             .await
-            .ok_or_else(|| format!("they do not recover: {}", told()))
+            .ok_or_else(|| format!("the cluster did not recover: {}", told()))
     }
 
     fn check(&self) -> Result<u64, String> {
@@ -289,7 +290,7 @@ impl World {
         if let Some(wrong) = &book.wrong {
             return Err(wrong.clone());
         }
-        let data = self.node(NodeId(1)).expect("it is up").current();
+        let data = self.node(NodeId(1)).expect("node is up").current();
         let mut counts: BTreeMap<String, u64> = BTreeMap::new();
         for delete in &data.pending_deletes {
             let names = delete.target.measurements.as_ref();
@@ -298,11 +299,11 @@ impl World {
         }
         for marker in &book.acknowledged {
             if !counts.contains_key(marker) {
-                return Err(format!("{marker} was acknowledged and is lost"));
+                return Err(format!("{marker} was acknowledged but lost"));
             }
         }
         match counts.iter().find(|(marker, count)| **count > 1 && *marker != "last") {
-            Some((marker, count)) => Err(format!("{marker} was done {count} times")),
+            Some((marker, count)) => Err(format!("{marker} was applied {count} times")),
             None => Ok(book.acknowledged.len() as u64),
         }
     }
@@ -313,12 +314,12 @@ fn note(book: &RefCell<Book>, node: NodeId, data: Arc<Data>) {
     let index = data.index;
     let known = book.history.entry(index).or_insert_with(|| Arc::clone(&data));
     if **known != *data {
-        let wrong = format!("node {} has another history at {index}", node.0);
+        let wrong = format!("node {} diverged at index {index}", node.0);
         book.wrong.get_or_insert(wrong);
     }
 }
 
-/// A group from one seed: what was acknowledged.
+/// Simulates one seed and returns the number of acknowledged commands.
 fn run(seed: u64) -> Result<u64, String> {
     let simulation = Simulation::new(seed);
     let world = World::new(&simulation);
@@ -355,13 +356,13 @@ fn catalogues_agree_and_lose_nothing_through_any_fault() {
         match std::panic::catch_unwind(|| run(seed)) {
             Ok(Ok(count)) => acknowledged += count,
             Ok(Err(wrong)) => panic!("seed {seed}: {wrong}\n{replay}"),
-            Err(_) => panic!("seed {seed}: a panic, told above\n{replay}"),
+            Err(_) => panic!("seed {seed}: panicked, see above\n{replay}"),
         }
     }
-    assert!(acknowledged >= 20 * count, "the groups hardly decided anything: {acknowledged}");
+    assert!(acknowledged >= 20 * count, "too few commands were acknowledged: {acknowledged}");
 }
 
-/// So many nodes that had the time to settle who votes.
+/// Starts `nodes` nodes and waits for the set of voters to stabilize.
 async fn settled(simulation: &Simulation, nodes: u64) -> Rc<World> {
     let world = World::new(simulation);
     for node in (1..=nodes).map(NodeId) {
@@ -380,9 +381,9 @@ fn a_voter_that_is_gone_for_good_gives_its_vote_to_another_node() {
         let world = settled(&doors, 4).await;
         world.stop(NodeId(2), true);
         world.runtime().sleep(Duration::from_secs(40)).await;
-        // Of the three who voted first only one is left.
+        // This leaves only one of the three original voters.
         world.stop(NodeId(3), true);
-        let first = world.node(NodeId(1)).expect("it is up");
+        let first = world.node(NodeId(1)).expect("node is up");
         assert!(first.propose(marked("decided")).await.outcome.is_ok());
         world.net.nodes.borrow_mut().clear();
     });
@@ -394,15 +395,15 @@ fn a_leader_that_stops_has_another_lead_at_once() {
     let doors = simulation.clone();
     simulation.block_on(async move {
         let world = settled(&doors, 3).await;
-        let leader = world.node(NodeId(1)).expect("it is up");
+        let leader = world.node(NodeId(1)).expect("node is up");
         assert_eq!(leader.leader(), Leader::This);
         leader.close().await.expect("closed");
         world.net.nodes.borrow_mut().remove(&NodeId(1));
         let since_ms = world.runtime().monotonic_ms();
-        let second = world.node(NodeId(2)).expect("it is up");
+        let second = world.node(NodeId(2)).expect("node is up");
         assert!(second.propose(marked("decided")).await.outcome.is_ok());
         let took_ms = world.runtime().monotonic_ms() - since_ms;
-        assert!(took_ms < 300, "an election takes longer than {took_ms} ms");
+        assert!(took_ms < 300, "the leadership transfer took {took_ms} ms");
         world.net.nodes.borrow_mut().clear();
     });
 }
@@ -414,12 +415,13 @@ fn a_leader_with_a_slow_disk_does_not_deny_what_others_were_told() {
     simulation.block_on(async move {
         let world = settled(&doors, 3).await;
         let (leader, second) =
-            (world.node(NodeId(1)).expect("it is up"), world.node(NodeId(2)).expect("it is up"));
+            (world.node(NodeId(1)).expect("node is up"), world.node(NodeId(2)).expect("node is up"));
         let disk = world.disks.borrow()[&NodeId(1)].clone();
         let before = disk.changes();
         assert!(second.propose(marked("one")).await.outcome.is_ok());
         world.runtime().sleep(Duration::from_secs(1)).await;
-        // Half of what it writes is that this is decided, when others know it already.
+        // The second half of the leader's writes persists the commit index, which followers already know by
+        // then.
         let changes = disk.changes() - before;
         disk.stop_at_change(disk.changes() + changes / 2, Stopped::Hangs);
         let decision = second.propose(marked("two")).await;
@@ -441,7 +443,7 @@ fn the_only_voter_tells_nobody_of_a_term_that_is_not_on_its_disk() {
         let [own, learners] = [1, 2].map(|node| world.disks.borrow()[&NodeId(node)].clone());
         own.pause();
         let before = learners.changes();
-        let voter = world.node(NodeId(1)).expect("it is up");
+        let voter = world.node(NodeId(1)).expect("node is up");
         let mut decided = std::pin::pin!(voter.propose(marked("decided")));
         assert!(world.runtime().timeout(Duration::from_secs(1), &mut decided).await.is_none());
         assert_eq!(learners.changes(), before);

@@ -1,4 +1,4 @@
-//! The catalogue of a server that is stopped, for programs that only look: nothing on the disk changes.
+//! Read-only access to the metadata of a stopped server, for offline tools.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use super::{Found, State};
 use crate::meta::Data;
 use crate::meta::raft::catalogue::Proposal;
 
-/// What a journal says, as far as it makes sense.
+/// The readable contents of a metadata journal.
 #[derive(Debug, Default)]
 pub struct Stopped {
-    /// Of a cluster, what this node knew to be decided.
+    /// The metadata that this node knew to be committed.
     pub data: Arc<Data>,
     pub report: ReplayReport,
-    /// What ended the reading early.
+    /// The error that ended the replay early, if any.
     pub error: Option<Error>,
 }
 
@@ -54,9 +54,9 @@ async fn take_all<D: Disk>(
     Ok(())
 }
 
-/// Applies the entries that are decided; in an error, those before the one that makes no sense.
+/// Applies the committed entries. If one is malformed, the error includes the state just before it.
 fn decide(mut state: State, found: &Found) -> Result<Arc<Data>, (Arc<Data>, Malformed)> {
-    // What an only voter has written is decided.
+    // Every entry that the only voter has persisted is committed.
     let is_alone = state.members.voters == [state.member] && state.members.voters_outgoing.is_empty();
     let decided = if is_alone { found.log.last() } else { found.log.hard_state.commit };
     let entries = found.log.all().iter().filter(|entry| (state.index + 1..=decided).contains(&entry.index));

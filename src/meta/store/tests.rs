@@ -18,7 +18,7 @@ async fn open(disk: SimDisk, runtime: &Runtime) -> Result<(MetaStore, ReplayRepo
     MetaStore::open(disk, "meta", Beginning::Alone, Rc::new(NoLink), runtime).await
 }
 
-/// What is found on a disk.
+/// Opens the store on `disk` and returns its metadata.
 fn opened(simulation: &Simulation, disk: SimDisk) -> Result<(Data, ReplayReport), Error> {
     let runtime = simulation.runtime();
     simulation.block_on(async move {
@@ -108,7 +108,7 @@ fn a_catalogue_of_one_node_from_before_the_cluster_opens_and_goes_on() {
     let disk = disk.kill();
     let files = disk.files();
     assert_eq!(opened(&simulation, disk.clone()).expect("opens").0, data);
-    assert_eq!(disk.files(), files, "reading it writes nothing");
+    assert_eq!(disk.files(), files, "opening must not write");
     let (runtime, written) = (simulation.runtime(), disk.clone());
     simulation.block_on(async move {
         let (store, _) = open(written, &runtime).await.expect("opens");
@@ -119,7 +119,7 @@ fn a_catalogue_of_one_node_from_before_the_cluster_opens_and_goes_on() {
     assert_eq!((found.database("new").is_some(), report.records), (true, 2));
 }
 
-/// A disk with a state and entries behind it, and what the catalogue was from the state on.
+/// Returns a disk with a snapshot and later entries, and every state that the store went through.
 fn left_behind(is_closed: bool) -> (SimDisk, Vec<Data>) {
     let (simulation, disk) = (Simulation::new(4), SimDisk::new(4));
     let (runtime, written) = (simulation.runtime(), disk.clone());
@@ -140,17 +140,18 @@ fn left_behind(is_closed: bool) -> (SimDisk, Vec<Data>) {
 
 #[derive(Debug, PartialEq)]
 enum Found {
-    /// The last state, and not a word.
+    /// The latest state was recovered.
     All,
-    /// An earlier state, and not a word.
+    /// An earlier state was recovered, and no loss was reported.
     Silent,
-    /// An earlier state, without a last record that is named.
+    /// An earlier state was recovered, and a torn last record was reported.
     Torn,
-    /// No start, with the damage named.
+    /// Opening failed with a corruption error.
     Refused,
 }
 
-/// What is made of a disk with one file replaced; never a state that the catalogue never had.
+/// Opens a disk on which one file is replaced and classifies the result. Panics if it recovers a state that
+/// never existed.
 fn found(
     simulation: &Simulation,
     files: &[(String, Vec<u8>)],
@@ -166,12 +167,12 @@ fn found(
     disk.put_file(path, bytes);
     match opened(simulation, disk) {
         Err(Error::Corrupted { file, .. }) => {
-            assert!(file.starts_with("meta"), "{what}: {file} is blamed");
+            assert!(file.starts_with("meta"), "{what}: the error names {file}");
             Found::Refused
         }
         Err(error) => panic!("{what}: {error}"),
         Ok((state, report)) => {
-            assert!(states.contains(&state), "{what}: a state that never was");
+            assert!(states.contains(&state), "{what}: recovered a state that never existed");
             match (&state == states.last().unwrap(), report.torn) {
                 (true, _) => Found::All,
                 (false, Some((file, _))) => {
@@ -184,7 +185,7 @@ fn found(
     }
 }
 
-/// How much of a block is more than zeros at its end.
+/// Returns the length of a block without its trailing zeros.
 fn used(block: &[u8]) -> usize {
     block.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
@@ -198,9 +199,9 @@ fn every_flipped_bit_of_the_journal_is_named_and_only_the_last_record_of_a_kille
         let (mut refused, mut torn) = (0, 0);
         for (path, bytes) in &files {
             for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
-                // One of the zeros behind, too.
+                // Include the first byte of padding.
                 for at in 0..(used(block) + 1).min(block.len()) {
-                    // Headers in full; what a checksum covers as a whole, a bit of every byte.
+                    // Flip every bit of the headers, and one bit per byte of the checksummed body.
                     for bit in if at < 48 { 0..8 } else { at % 8..at % 8 + 1 } {
                         let mut changed = bytes.clone();
                         changed[number * BLOCK_BYTES + at] ^= 1 << bit;
@@ -209,18 +210,18 @@ fn every_flipped_bit_of_the_journal_is_named_and_only_the_last_record_of_a_kille
                         match found(&simulation, &files, path, changed, &states, &what) {
                             Found::All => assert!(
                                 at == used(block) || number + 1 == bytes.len() / BLOCK_BYTES,
-                                "{what}: nobody noticed"
+                                "{what}: not detected"
                             ),
                             Found::Torn => torn += 1,
                             Found::Refused => refused += 1,
-                            Found::Silent => panic!("{what}: commands are gone without a word"),
+                            Found::Silent => panic!("{what}: commands were lost silently"),
                         }
                     }
                 }
             }
         }
-        assert!(refused > 2000, "{refused} refused");
-        assert_eq!(torn > 0, !is_closed, "closed {is_closed}: {torn} taken for torn");
+        assert!(refused > 2000, "only {refused} rejected");
+        assert_eq!(torn > 0, !is_closed, "closed {is_closed}: {torn} reported as torn");
     }
 }
 
@@ -232,7 +233,7 @@ fn a_cut_journal_is_named_unless_whole_records_at_its_end_are_gone() {
     let newest = files.last().unwrap().0.clone();
     for (path, bytes) in &files {
         for length in 0..bytes.len() {
-            // The zeros that fill a block are no news but at their edges.
+            // Within a block's padding, only test the first and last positions.
             let in_block = length % BLOCK_BYTES;
             let start = length - in_block;
             let block = &bytes[start..bytes.len().min(start + BLOCK_BYTES)];
@@ -241,8 +242,8 @@ fn a_cut_journal_is_named_unless_whole_records_at_its_end_are_gone() {
             }
             let what = format!("{path}, cut to {length}");
             match found(&simulation, &files, path, bytes[..length].to_vec(), &states, &what) {
-                Found::Silent => assert!(*path == newest && in_block == 0, "{what}: not a word"),
-                Found::All => assert!(length + BLOCK_BYTES > bytes.len(), "{what}: nobody noticed"),
+                Found::Silent => assert!(*path == newest && in_block == 0, "{what}: silent loss"),
+                Found::All => assert!(length + BLOCK_BYTES > bytes.len(), "{what}: not detected"),
                 Found::Torn | Found::Refused => {}
             }
         }
