@@ -1,8 +1,8 @@
-//! Feeds made-up and mutated bytes to every parser: `scripts/fuzz [--seconds N] [--seed N] [TARGET…]`.
+//! Feeds mutated inputs to every parser: `scripts/fuzz [--seconds N] [--seed N] [TARGET…]`.
 //!
-//! Each target is a plain function that must return for any bytes. A panic ends the process; its hook writes the input
-//! that did it to a file, and `--replay FILE TARGET` runs it again. The mutator is small on purpose: it needs no
-//! other toolchain than the project does. Longer runs with coverage use the same functions through cargo-fuzz.
+//! Each target is a plain function that must return for any input. On a panic, a hook saves the input to a
+//! file and aborts, and `--replay FILE TARGET` runs it again. The mutator is deliberately small so that it
+//! needs no extra toolchain. Longer, coverage-guided runs call the same functions through cargo-fuzz.
 
 mod mutate;
 mod targets;
@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use mutate::Mutator;
 use targets::TARGETS;
 
-/// An input that takes longer than this is a finding.
+/// An input that takes longer than this counts as a failure.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Runs of an input that took longer: the shortest counts.
+/// How often a slow input is rerun. The fastest run counts.
 const RUNS_OF_SLOW: usize = 3;
 
 fn main() {
@@ -27,7 +27,8 @@ fn main() {
     let mut replay = None;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
-        let mut number = || arguments.next().and_then(|text| text.parse().ok()).expect("a number follows");
+        let mut number =
+            || arguments.next().and_then(|text| text.parse().ok()).expect("the option requires a number");
         match argument.as_str() {
             "--seconds" => seconds = number(),
             "--seed" => seed = number(),
@@ -36,7 +37,7 @@ fn main() {
         }
     }
     if let Some(file) = replay {
-        let bytes = std::fs::read(&file).expect("the input can be read");
+        let bytes = std::fs::read(&file).expect("failed to read the input file");
         for target in TARGETS.iter().filter(|target| names.iter().any(|name| name == target.name)) {
             (target.run)(&bytes);
         }
@@ -46,7 +47,7 @@ fn main() {
         .iter()
         .filter(|target| names.is_empty() || names.iter().any(|name| name == target.name))
         .collect();
-    assert!(!chosen.is_empty(), "no such target; there are: {:?}", TARGETS.map(|target| target.name));
+    assert!(!chosen.is_empty(), "unknown target; available targets: {:?}", TARGETS.map(|target| target.name));
     std::panic::set_hook(Box::new(|panic| {
         println!("{panic}");
         report();
@@ -63,33 +64,33 @@ fn main() {
                 CURRENT.with_borrow(|(_, input)| (target.run)(input));
                 begun.elapsed()
             };
-            // On a machine that does other things the time of one run says little.
+            // A single timing is unreliable on a busy machine.
             if took() > INPUT_TIME_MAX
                 && let Some(took) = (0..RUNS_OF_SLOW).map(|_| took()).min()
                 && took > INPUT_TIME_MAX
             {
-                println!("{}: input {inputs} of seed {seed} takes {took:?}", target.name);
+                println!("{}: input {inputs} of seed {seed} took {took:?}", target.name);
                 report();
                 std::process::exit(1);
             }
             inputs += 1;
         }
-        println!("{}: {inputs} inputs in {seconds} s, clean", target.name);
+        println!("{}: {inputs} inputs in {seconds} s, no failures", target.name);
     }
 }
 
 thread_local! {
-    /// The target that runs, and its input.
+    /// The running target and its input.
     static CURRENT: RefCell<(&'static str, Vec<u8>)> = const { RefCell::new(("", Vec::new())) };
 }
 
-/// Keeps the input that is a finding.
+/// Saves the failing input to a file and prints the command that replays it.
 fn report() {
     CURRENT.with_borrow(|(name, input)| {
         let file = std::env::temp_dir().join(format!("tidemark-fuzz-{name}-{}", std::process::id()));
         match std::fs::write(&file, input) {
             Ok(()) => println!("replay with scripts/fuzz --replay {} {name}", file.display()),
-            Err(error) => println!("the finding of {name} cannot be written: {error}"),
+            Err(error) => println!("failed to save the failing input of {name}: {error}"),
         }
     });
 }

@@ -1,9 +1,9 @@
-//! Mutations of known inputs: bits, bytes, pieces and numbers changed, inserted, removed, joined.
+//! Mutates seed inputs by changing, inserting, removing and splicing bits, bytes, ranges and numbers.
 
-/// Largest input it makes.
+/// Maximum size of a generated input.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// Values at which parsers tend to go wrong.
+/// Boundary values that often expose parser bugs.
 const EDGES: [u64; 10] =
     [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0x7fff_ffff, 0xffff_ffff, i64::MAX as u64, u64::MAX];
 
@@ -14,7 +14,7 @@ pub struct Mutator {
 
 impl Mutator {
     pub fn new(seed: u64, corpus: Vec<Vec<u8>>) -> Self {
-        assert!(!corpus.is_empty(), "a target names at least one input");
+        assert!(!corpus.is_empty(), "a target needs at least one seed input");
         Self { state: seed, corpus }
     }
 
@@ -29,7 +29,7 @@ impl Mutator {
         (self.random() % bound.max(1) as u64) as usize
     }
 
-    /// The next input: a known one with a few mutations.
+    /// Returns a seed input with a few mutations applied.
     pub fn next(&mut self) -> Vec<u8> {
         let at = self.below(self.corpus.len());
         let mut input = self.corpus[at].clone();

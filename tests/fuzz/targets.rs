@@ -1,4 +1,4 @@
-//! The targets, each named after what it serves.
+//! The fuzz targets, each named after the code that it exercises.
 
 mod consensus;
 mod files;

@@ -1,8 +1,10 @@
-//! What may be stored after a load was cut short: the judge of the kill, power and simulation tests.
+//! The oracle of the kill, power failure and simulation tests. It tracks which data may be stored after an
+//! interrupted workload.
 //!
-//! Each batch has a list of candidates: what its points may be now. An operation adds its outcome before it is sent;
-//! when it is acknowledged, its outcome is the only candidate left. What is stored must be a candidate, point by point:
-//! an acknowledged write is there, an acknowledged delete is done, an unanswered one may be either, and nothing else is.
+//! Each batch has a list of candidate contents. An operation adds its outcome to the list before it is sent,
+//! and once it is acknowledged that outcome is the only candidate. Every stored point must match a candidate.
+//! Acknowledged writes and deletes must therefore be visible, unacknowledged ones may be, and no other data
+//! may exist.
 
 pub mod random;
 
@@ -10,25 +12,25 @@ use std::collections::BTreeMap;
 
 pub use random::Random;
 
-/// What a batch's points may be.
+/// A possible state of a batch's points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     Absent,
-    /// Values made from this number.
+    /// The points exist, with values derived from this number.
     Version(u64),
 }
 
-/// The batches of a load: each writer has series and times of its own.
+/// The layout of a workload's batches. Each writer has its own series.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     pub series: u64,
-    /// Lines of a batch; the series take turns.
+    /// Lines per batch, assigned to the series round-robin.
     pub lines: u64,
     pub line_ns: u64,
     pub start_ns: u64,
 }
 
-/// A change of one batch.
+/// A write or delete of one batch.
 #[derive(Debug, Clone, Copy)]
 pub struct Change {
     pub writer: u64,
@@ -39,19 +41,20 @@ pub struct Change {
 /// The fields of a stored point.
 pub type Row = (i64, f64, String);
 
-/// Everything stored: (series, time) → fields.
+/// All stored points, keyed by series and time.
 pub type Stored = BTreeMap<(u64, u64), Row>;
 
-/// All a load knows. Lives as long as the database it writes.
+/// Tracks the possible states of every batch. It must live as long as the database under test.
 pub struct Book {
     pub shape: Shape,
-    /// Candidates by writer and number. No batch without an entry was ever sent.
+    /// Candidates by writer and batch number. A batch without an entry was never sent.
     batches: BTreeMap<(u64, u64), Vec<Content>>,
-    /// The same of a copy that is being made: what was begun since may be in it, and what held before, too.
+    /// Candidates for the backup in progress. It may contain the state at its start or any change begun
+    /// since.
     copied: Option<BTreeMap<(u64, u64), Vec<Content>>>,
 }
 
-/// The integer of a point: a function of all that identifies it, so that a wrong one shows.
+/// Derives a point's integer field from its series, time and version, so that a misplaced value is detected.
 fn integer(series: u64, time: u64, version: u64) -> i64 {
     let mixed = series.wrapping_mul(0x9e37_79b9_7f4a_7c15)
         ^ time.wrapping_mul(0xc2b2_ae3d_27d4_eb4f)
@@ -65,13 +68,13 @@ fn row(series: u64, time: u64, version: u64) -> Row {
 }
 
 impl Shape {
-    /// Series and time of each line of a batch.
+    /// Returns the series and time of each line of a batch.
     fn points(self, writer: u64, number: u64) -> impl Iterator<Item = (u64, u64)> {
         let time = move |line| self.start_ns + (number * self.lines + line) * self.line_ns;
         (0..self.lines).map(move |line| (writer * self.series + line % self.series, time(line)))
     }
 
-    /// The batch as line protocol.
+    /// Returns the batch as line protocol.
     pub fn lines(self, writer: u64, number: u64, version: u64) -> String {
         let mut text = String::new();
         for (series, time) in self.points(writer, number) {
@@ -81,7 +84,7 @@ impl Shape {
         text
     }
 
-    /// The statement that deletes a batch.
+    /// Returns the statement that deletes a batch.
     pub fn delete(self, writer: u64, number: u64) -> String {
         let start = self.start_ns + number * self.lines * self.line_ns;
         let end = start + self.lines * self.line_ns;
@@ -94,7 +97,8 @@ impl Book {
         Self { shape, batches: BTreeMap::new(), copied: None }
     }
 
-    /// The writer's next change: mostly a new batch, now and then an old one again, or `with_deletes` its removal.
+    /// Picks and records the writer's next change: usually a new batch, sometimes an overwrite or, if
+    /// `with_deletes` is set, a delete.
     pub fn begin(&mut self, writer: u64, with_deletes: bool, random: &mut Random) -> Change {
         let known = self.batches.range((writer, 0)..(writer + 1, 0)).count() as u64;
         let (number, content) = match random.below(8) {
@@ -108,34 +112,35 @@ impl Book {
         Change { writer, number, content }
     }
 
-    /// The change was acknowledged.
+    /// Records that the change was acknowledged.
     pub fn acknowledge(&mut self, change: Change) {
         self.batches.insert((change.writer, change.number), vec![change.content]);
     }
 
-    /// A copy begins: it has all that is certain now.
+    /// Records the start of a backup, which must contain everything acknowledged so far.
     #[allow(dead_code, reason = "simulated clusters make no backups")]
     pub fn begin_copy(&mut self) {
         self.copied = Some(self.batches.clone());
     }
 
-    /// What may be in the copy that began last.
+    /// Returns an oracle for the contents of the most recent backup.
     #[allow(dead_code, reason = "simulated clusters make no backups")]
     pub fn copy(&self) -> Self {
         Self { shape: self.shape, batches: self.copied.clone().unwrap_or_default(), copied: None }
     }
 
-    /// Batches whose content is certain.
+    /// Returns the number of batches with exactly one candidate.
     pub fn certain(&self) -> usize {
         self.batches.values().filter(|candidates| candidates.len() == 1).count()
     }
 
-    /// What is wrong with what is stored, if anything is.
+    /// Checks the stored points against the candidates and describes the first mismatch.
     pub fn judge(&self, stored: Stored) -> Result<(), String> {
         self.judge_by(stored, |_, _, candidates| candidates.to_vec())
     }
 
-    /// As [`judge`](Self::judge), where more may be: `may_be` is given writer, number, and what may be by now.
+    /// Checks like [`verify`](Self::verify), but `allowed` maps each batch's writer, number and candidates to
+    /// the states to accept.
     pub fn judge_by(
         &self,
         mut stored: Stored,
@@ -152,12 +157,14 @@ impl Book {
                 });
                 if !is_possible {
                     return Err(format!(
-                        "batch {number} of writer {writer}, series {series}, time {time}: {found:?} is stored, but \
-                         {candidates:?} may be"
+                        "batch {number} of writer {writer}, series {series}, time {time}: found \
+                         {found:?}, expected one of {candidates:?}"
                     ));
                 }
             }
         }
-        stored.first_key_value().map_or(Ok(()), |point| Err(format!("never sent: {point:?}")))
+        stored
+            .first_key_value()
+            .map_or(Ok(()), |point| Err(format!("found a point that was never written: {point:?}")))
     }
 }

@@ -1,4 +1,4 @@
-//! Chance from a seed, so that a failure can be told by a number.
+//! A seeded random number generator, so that a failure can be reproduced from its seed.
 
 /// SplitMix64.
 pub struct Random(u64);
@@ -20,7 +20,7 @@ impl Random {
     }
 }
 
-/// A number from the environment.
+/// Reads a number from an environment variable, or returns `default`.
 pub fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }

@@ -1,4 +1,4 @@
-//! Messages of the consensus, as another node may send them: whatever they say, the catalogue goes on to decide.
+//! Fuzzes Raft messages from a peer. The meta store must keep responding to proposals, whatever it receives.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,12 +25,12 @@ pub fn raft(bytes: &[u8]) {
         store.answer(NodeId(2), Asked::Propose, bytes.clone());
         store.answer(NodeId(2), Asked::Messages, bytes);
         runtime.sleep(Duration::from_millis(20)).await;
-        // Refused or not, it answers.
+        // The proposal may fail, but it must return.
         let _ = store.propose(Command::Found { cluster_id: 7 }).await;
     });
 }
 
-/// Messages that reach the library: they are for this member.
+/// Returns messages addressed to the store's member id, so that they reach the Raft library.
 pub fn raft_seeds() -> Vec<Vec<u8>> {
     let simulation = Simulation::new(1);
     let own = simulation.clone();
@@ -50,9 +50,9 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
         (message.to, message.from, message.term) = (member, 3, 2);
         (message.index, message.log_term, message.commit) = (1, 1, 1);
         message.set_entries(entries.into());
-        message_bytes(&message).expect("a kind for others")
+        message_bytes(&message).expect("not a local message type")
     };
-    // To lead before its log is written would end the only voter.
+    // The only voter would panic if it became leader before persisting its log.
     let entry = Entry { term: 2, index: 2, ..Entry::default() };
     let hasty =
         vec![message(MessageType::MsgAppend, vec![entry]), message(MessageType::MsgTimeoutNow, Vec::new())];

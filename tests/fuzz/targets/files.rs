@@ -1,4 +1,4 @@
-//! Bytes of files. The engine is built without checksums here: what it reads is damaged for sure.
+//! Fuzzes file formats. Checksums are disabled here so that corrupt bytes reach the decoders.
 
 use futures_lite::future::block_on;
 use tidemark_engine::codec::{self, FloatHint, Temperature, Values, timestamp};
@@ -14,7 +14,7 @@ use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay, folder};
 
 use super::wire::small_batch;
 
-/// Values a block has at most, as its entry in the index says.
+/// Maximum number of values in a block, according to its index entry.
 const VALUES_MAX: usize = 1024;
 
 pub fn meta(bytes: &[u8]) {
@@ -32,7 +32,7 @@ pub fn meta_seeds() -> Vec<Vec<u8>> {
 
 const SEGMENT: &str = "0000000000000001-0000000000000001.seg";
 
-/// A segment of a WAL: read to its end, and gone on with.
+/// Replays the input as a WAL segment.
 pub fn wal(bytes: &[u8]) {
     let disk = SimDisk::new(1);
     disk.put_file(&format!("{}/{SEGMENT}", folder(0)), bytes.to_vec());
@@ -62,7 +62,7 @@ pub fn wal_seeds() -> Vec<Vec<u8>> {
         }
         let files = disk.files();
         let segment = files.into_iter().find(|(path, _)| path.ends_with(".seg")).expect("a segment").1;
-        // The zeros behind are all alike.
+        // Skip the trailing zeros.
         vec![segment[..16 << 10].to_vec()]
     })
 }
@@ -76,7 +76,7 @@ fn predicate() -> Vec<u8> {
 
 const FILE: &str = "data/1/1/000000001.tsm";
 
-/// A TSM file: everything in it is read, series by series.
+/// Reads every block of every series from the input as a TSM file.
 pub fn tsm(bytes: &[u8]) {
     let disk = SimDisk::new(1);
     disk.put_file(FILE, bytes.to_vec());
@@ -101,7 +101,7 @@ pub fn tsm_seeds() -> Vec<Vec<u8>> {
 
 async fn tsm_file(temperature: Temperature) -> Vec<u8> {
     let disk = SimDisk::new(1);
-    disk.create_dir_all("data/1/1").await.expect("a folder");
+    disk.create_dir_all("data/1/1").await.expect("directory is created");
     let mut writer = TsmWriter::create(&disk, FILE, temperature).await.expect("a file");
     for host in ["a", "b"] {
         writer.begin_series(format!("cpu,host={host}").as_bytes()).expect("in order");
@@ -161,23 +161,23 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
 const TYPES: [FieldType; 5] =
     [FieldType::Float, FieldType::Integer, FieldType::Unsigned, FieldType::Boolean, FieldType::String];
 
-/// The first byte says how many values are wanted, the rest is a column of any type, or timestamps.
+/// Decodes a column of each type, and timestamps. The first byte selects the number of values.
 pub fn codec(bytes: &[u8]) {
     let Some((&count, bytes)) = bytes.split_first() else { return };
     let count = usize::from(count) * 5 % (VALUES_MAX + 1);
     for field_type in TYPES {
         if let Ok(data) = codec::decode_column(field_type, bytes, count) {
-            assert_eq!(Column { data, present: None }.len(), count, "BUG: another number of values");
+            assert_eq!(Column { data, present: None }.len(), count, "BUG: wrong number of values");
         }
     }
     let mut times = Vec::new();
     if timestamp::decode(bytes, count, 0, 199_003, &mut times).is_ok() {
-        assert_eq!(times.len(), count, "BUG: another number of timestamps");
+        assert_eq!(times.len(), count, "BUG: wrong number of timestamps");
     }
 }
 
 pub fn codec_seeds() -> Vec<Vec<u8>> {
-    // 200 values each: 40 times 5.
+    // Each seed has 200 values, so its first byte is 40 (`codec` multiplies it by 5).
     let mut seeds = Vec::new();
     let mut strings = StringColumn::default();
     (0..200).for_each(|row| strings.push(format!("value {}", row % 9).as_bytes()));

@@ -1,4 +1,4 @@
-//! What one node may hear from another, with sums that are right, so that it reaches what reads it.
+//! Fuzzes the protocol between nodes. Checksums are corrected first so that the input reaches the decoders.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use tidemark_net::socket::sim::{Faults, pair};
 const ROOM: Room = Room { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
 const POOL_BYTES: u64 = 1 << 20;
 
-/// Where a greeting says how many bytes of later versions follow.
+/// Offset of the handshake field that holds the length of the extension bytes for future versions.
 const GREETING_LATER_AT: usize = 80;
 
 fn handshakes() -> [Handshake; 2] {
@@ -43,7 +43,7 @@ pub fn greeting(bytes: &[u8]) {
             if handshake.hear(heard).is_err() {
                 break;
             }
-            assert!(handshake.output().len() < 200, "an answer is short");
+            assert!(handshake.output().len() < 200, "the handshake response is short");
             rest = after;
         }
     }
@@ -55,13 +55,13 @@ pub fn greeting_seeds() -> Vec<Vec<u8>> {
     let mut rest = &greeting[..];
     while acceptor.needs() <= rest.len() && !rest.is_empty() {
         let (heard, after) = rest.split_at(acceptor.needs());
-        acceptor.hear(heard).expect("a good greeting");
+        acceptor.hear(heard).expect("a valid handshake");
         rest = after;
     }
     vec![greeting, acceptor.output()]
 }
 
-/// Makes lengths and sums of frames right.
+/// Corrects the lengths and checksums of the frames in `bytes`.
 fn seal(bytes: &[u8]) -> Vec<u8> {
     let mut sealed = bytes.to_vec();
     let mut rest = &mut sealed[..];
@@ -83,7 +83,7 @@ fn question(is_urgent: bool) -> Question {
     Question { call: 0x0101, is_urgent, body: vec![1; 100], ends_ms: Some(1_000), room: 10_000 }
 }
 
-/// Calls of both kinds, the first of them given up.
+/// Returns a client with urgent and normal calls in flight, the first of them canceled.
 fn asking() -> Asking {
     let mut asking = Asking::new(ROOM, 0);
     let streams = [true, false, true, false].map(|is_urgent| asking.ask(question(is_urgent)));
@@ -92,7 +92,7 @@ fn asking() -> Asking {
     asking
 }
 
-/// Gives a side as many bytes as it takes at a time.
+/// Feeds `wire` as many bytes as it accepts and returns the rest.
 fn give<'a>(wire: &mut Wire, bytes: &'a [u8]) -> &'a [u8] {
     let space = wire.space();
     assert!(!space.is_empty() && space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX));
@@ -144,7 +144,7 @@ pub fn frames_seeds() -> Vec<Vec<u8>> {
     vec![requests, serving.wire.unsent().to_vec()]
 }
 
-/// A node that sends these frames and hangs up: every call ends, and none keeps memory.
+/// Sends the frames to an RPC server and disconnects. Every call must end and release its memory.
 pub fn calls(bytes: &[u8]) {
     let (bytes, pool, now) = (seal(bytes), Pool::new(POOL_BYTES), Rc::new(Cell::new(0)));
     block_on(async {
@@ -179,7 +179,7 @@ pub fn calls(bytes: &[u8]) {
         })
         .await;
     });
-    assert_eq!(pool.used(), 0, "BUG: bytes of a request are not given back");
+    assert_eq!(pool.used(), 0, "BUG: request memory was not returned to the pool");
 }
 
 pub fn calls_seeds() -> Vec<Vec<u8>> {

@@ -1,4 +1,4 @@
-//! Texts of clients.
+//! Fuzzes the text formats that clients send.
 
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()

@@ -1,4 +1,4 @@
-//! Bytes of connections, and what travels between cores and nodes.
+//! Fuzzes HTTP connections and the messages that cores and nodes exchange.
 
 use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
@@ -14,7 +14,8 @@ use tidemark_net::socket::sim::{Faults, pair};
 const BODY_BYTES_MAX: u64 = 64 << 10;
 const POOL_BYTES: u64 = 1 << 20;
 
-/// A connection that sends these bytes and hangs up: the server ends it, and no byte of its pool is left taken.
+/// Sends the bytes to an HTTP server and disconnects. The server must close the connection and release its
+/// memory.
 pub fn http1(bytes: &[u8]) {
     let pool = Pool::new(POOL_BYTES);
     block_on(async {
@@ -33,7 +34,7 @@ pub fn http1(bytes: &[u8]) {
         };
         let _ = or(serve, talk).await;
     });
-    assert_eq!(pool.used(), 0, "BUG: bytes of a body are not given back");
+    assert_eq!(pool.used(), 0, "BUG: body memory was not returned to the pool");
 }
 
 async fn read_body(pool: Pool, request: Request<RequestBody>) -> Response<Answer> {
@@ -70,7 +71,8 @@ pub fn batch(bytes: &[u8]) {
         series.get(row.series);
         let mut values = row.values;
         for (field_type, _) in batch.shape(row.shape).fields() {
-            tidemark_engine::model::batch::take_value(&mut values, field_type).expect("checked on reading");
+            tidemark_engine::model::batch::take_value(&mut values, field_type)
+                .expect("validated when the batch was decoded");
         }
     }
 }
@@ -79,7 +81,7 @@ pub fn batch_seeds() -> Vec<Vec<u8>> {
     vec![small_batch().into_bytes()]
 }
 
-/// Two series, a float and a string.
+/// Returns a batch of two series, each with a float field and a string field.
 pub fn small_batch() -> Batch {
     use tidemark_engine::model::{BatchBuilder, FieldType, series_key};
     let mut builder = BatchBuilder::new();
@@ -92,7 +94,7 @@ pub fn small_batch() -> Batch {
     builder.finish(1, 1)
 }
 
-/// Questions and answers between nodes. The first byte chooses what the others are.
+/// Decodes query requests and responses between nodes. The first byte selects the message type.
 pub fn scan(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     match kind % 5 {
@@ -104,12 +106,12 @@ pub fn scan(bytes: &[u8]) {
     }
 }
 
-/// What was read is written in one way, which is read again.
+/// Checks that any value that decodes also has a stable encoding that round-trips.
 fn read<T: Coded>(bytes: &[u8]) {
     let Ok(value) = whole::<T>(bytes) else { return };
     let written = bytes_of(&value);
-    let again = whole::<T>(&written).expect("BUG: what was written cannot be read");
-    assert_eq!(bytes_of(&again), written, "BUG: what was read again is something else");
+    let again = whole::<T>(&written).expect("BUG: failed to decode an encoded value");
+    assert_eq!(bytes_of(&again), written, "BUG: the value changed in a round trip");
 }
 
 pub fn scan_seeds() -> Vec<Vec<u8>> {
