@@ -20,7 +20,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use glommio::GlommioError;
@@ -46,6 +45,8 @@ const FORMER_WRITES_RETRY: Duration = Duration::from_millis(1);
 thread_local! {
     static WRITES: Cell<usize> = const { Cell::new(0) };
     static IS_STOPPING: Cell<bool> = const { Cell::new(false) };
+    /// The target of `/proc/self`, once this thread has resolved it.
+    static PROC_DIRECTORY: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
 }
 
 /// Waits for the executor's blocking calls to end. Calls that start later never run or return.
@@ -177,7 +178,7 @@ impl UringDisk {
         let directory =
             BufferedFile::open(folder).await.map_err(|error| glommio_error("open", folder, &error))?;
         let nameless =
-            OpenOptions::new().write(true).tmpfile(true).dma_open(descriptor_path(&directory)).await;
+            OpenOptions::new().write(true).tmpfile(true).dma_open(descriptor_path(&directory).await).await;
         directory.close().await.map_err(|error| glommio_error("close", folder, &error))?;
         if let Ok(file) = nameless {
             return file.close().await.map_err(|error| glommio_error("close", folder, &error));
@@ -381,7 +382,7 @@ impl DiskFile for UringFile {
 /// opened buffered first, and then again through its descriptor, whose path is valid as long as it is open.
 async fn open_file(options: &OpenOptions, path: &Path) -> Result<Handle> {
     let buffered = options.buffered_open(path).await.map_err(|error| glommio_error("open", path, &error))?;
-    let Ok(direct) = options.dma_open(descriptor_path(&buffered)).await else {
+    let Ok(direct) = options.dma_open(descriptor_path(&buffered).await).await else {
         return Ok(Handle::Buffered(buffered));
     };
     buffered.close().await.map_err(|error| glommio_error("close", path, &error))?;
@@ -389,11 +390,23 @@ async fn open_file(options: &OpenOptions, path: &Path) -> Result<Handle> {
 }
 
 /// Returns the path of an open file in `/proc`.
-fn descriptor_path(file: &BufferedFile) -> PathBuf {
-    // Before Linux 5.12, io_uring's workers cannot resolve `/proc/self` themselves.
-    static PROCESS: LazyLock<PathBuf> =
-        LazyLock::new(|| std::fs::canonicalize("/proc/self").unwrap_or_else(|_| "/proc/self".into()));
-    PROCESS.join(format!("fd/{}", file.as_raw_fd()))
+async fn descriptor_path(file: &BufferedFile) -> PathBuf {
+    proc_directory().await.join(format!("fd/{}", file.as_raw_fd()))
+}
+
+/// Returns this process's directory in `/proc`. A core's first call resolves it on the blocking thread.
+///
+/// Before Linux 5.12, io_uring's workers cannot resolve `/proc/self` themselves. The process id is no substitute, because
+/// `/proc` may belong to another PID namespace.
+async fn proc_directory() -> PathBuf {
+    if let Some(directory) = PROC_DIRECTORY.with_borrow(Clone::clone) {
+        return directory;
+    }
+    unless_stopping().await;
+    let resolve = || std::fs::canonicalize("/proc/self").unwrap_or_else(|_| "/proc/self".into());
+    let directory = glommio::executor().spawn_blocking(resolve).await;
+    PROC_DIRECTORY.set(Some(directory.clone()));
+    directory
 }
 
 /// Waits until no write of another open file reaches this one any more.
@@ -661,6 +674,39 @@ pub(crate) mod tests {
                     Err(error) => assert!(matches!(error, Error::Io { errno: libc::ENOENT, .. }), "{error}"),
                 }
             }
+        });
+    }
+
+    #[test]
+    fn the_proc_directory_is_resolved_once_and_on_the_blocking_thread() {
+        on_disk(|disk| async move {
+            let path = disk.path("f");
+            let mut options = OpenOptions::new();
+            options.write(true).create(true);
+            let occupy_blocking_thread = || {
+                let (release, released) = std::sync::mpsc::channel::<()>();
+                let call = glommio::executor().spawn_blocking(move || released.recv().is_ok());
+                (release, Box::pin(call))
+            };
+
+            let (release, mut call) = occupy_blocking_thread();
+            assert!(futures_lite::future::poll_once(&mut call).await.is_none());
+            let mut opening = std::pin::pin!(open_file(&options, &path));
+            let is_opened = or(async { opening.as_mut().await.is_ok() }, async {
+                glommio::timer::sleep(Duration::from_millis(200)).await;
+                false
+            })
+            .await;
+            drop(release);
+            call.await;
+            assert!(!is_opened, "the first open did not use the blocking thread");
+            opening.await.unwrap();
+
+            let (release, mut call) = occupy_blocking_thread();
+            assert!(futures_lite::future::poll_once(&mut call).await.is_none());
+            open_file(&options, &path).await.unwrap();
+            drop(release);
+            call.await;
         });
     }
 
