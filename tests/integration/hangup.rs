@@ -144,17 +144,81 @@ fn a_half_closed_client_gets_the_response_to_a_slow_query() {
     assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.contains("query interrupted"), "{text}");
 }
 
+/// Starts a response whose second statement is [`ENDLESS`], and reads the first one's result. A close with unread
+/// input would reset the connection.
+fn streaming_response(client: &Client, version: &str) -> (TcpStream, String) {
+    let mut stream = TcpStream::connect(&client.address).expect("the connection works");
+    stream.set_read_timeout(Some(TRUE_WITHIN)).expect("the connection works");
+    let path = format!("/query?db=db&chunked=true&q={}", encode(&format!("SHOW DATABASES; {ENDLESS}")));
+    let request = post(&path, "", "").replace("HTTP/1.1", version);
+    stream.write_all(request.as_bytes()).expect("the connection works");
+    wait_until("the query runs", || endless_query(client).is_some());
+    let (mut text, mut buffer) = (String::new(), [0; 4096]);
+    while !text.contains("}]}]}") {
+        let count = stream.read(&mut buffer).expect("the connection works");
+        assert!(count > 0, "{text}");
+        text += &String::from_utf8_lossy(&buffer[..count]);
+    }
+    (stream, text)
+}
+
+/// Decodes a chunked body, which must be complete.
+fn dechunked(mut body: &str) -> String {
+    let mut text = String::new();
+    loop {
+        let (size, rest) = body.split_once("\r\n").expect("a chunk size");
+        let (chunk, rest) = rest.split_at(usize::from_str_radix(size, 16).expect("a hexadecimal number"));
+        body = rest.strip_prefix("\r\n").expect("the end of a chunk");
+        if chunk.is_empty() {
+            return text;
+        }
+        text += chunk;
+    }
+}
+
 #[test]
 fn a_client_that_leaves_between_two_chunks_cancels_its_query() {
     let node = node_with_points("");
     let client = node.client();
-    let mut stream = TcpStream::connect(&client.address).unwrap();
-    let path = format!("/query?db=db&chunked=true&q={}", encode(&format!("SHOW DATABASES; {ENDLESS}")));
-    stream.write_all(post(&path, "", "").as_bytes()).unwrap();
-    wait_until("the query runs", || endless_query(&client).is_some());
-    assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
-    drop(stream);
-    wait_until("the query is cancelled", || endless_query(&client).is_none());
+    for version in ["HTTP/1.1", "HTTP/1.0"] {
+        drop(streaming_response(&client, version));
+        wait_until("the query is cancelled", || endless_query(&client).is_none());
+    }
+}
+
+#[test]
+fn a_client_that_half_closes_between_two_chunks_gets_the_whole_response() {
+    let node = node_with_points("");
+    let client = node.client();
+    for version in ["HTTP/1.1", "HTTP/1.0"] {
+        let (stream, start) = streaming_response(&client, version);
+        stream.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(stream.peek(&mut [0]).unwrap(), 1, "the probe arrives while the query runs");
+        client.query("", &format!("KILL QUERY {}", endless_query(&client).unwrap()));
+        let text = start + &response(stream);
+        let body = text.split_once("\r\n\r\n").unwrap().1;
+        let body = if version == "HTTP/1.1" { dechunked(body) } else { body.to_owned() };
+        assert!(body.ends_with("query interrupted\"}]}\n"), "{text}");
+        assert!(body.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()), "{text}");
+    }
+}
+
+#[test]
+fn a_client_that_half_closes_and_leaves_later_cancels_its_query() {
+    let node = node_with_points("");
+    let client = node.client();
+    for is_streaming in [false, true] {
+        let mut stream = match is_streaming {
+            true => streaming_response(&client, "HTTP/1.1").0,
+            false => send(&node, &client.address, &query(ENDLESS), End::HalfClose).unwrap(),
+        };
+        if is_streaming {
+            stream.shutdown(Shutdown::Write).unwrap();
+        }
+        assert!(stream.read(&mut [0; 4096]).unwrap() > 0, "the probe arrives while the query runs");
+        drop(stream);
+        wait_until("the query is cancelled", || endless_query(&client).is_none());
+    }
 }
 
 #[test]

@@ -2,20 +2,23 @@
 
 use std::io::{self, Write};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_lite::Stream;
+use http::Version;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::Active;
+use super::hangup::Withholding;
 
 /// Whole answers above this are compressed piece by piece while they are sent.
 const GZIP_STEP_BYTES: usize = 64 << 10;
 
-type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>>>>;
+pub(super) type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>>>>;
 
 /// The body of an answer.
 pub struct Answer {
@@ -103,9 +106,17 @@ impl Answer {
         Self { kind, active: self.active }
     }
 
-    pub(super) fn holding(mut self, active: Active) -> Self {
-        self.active = Some(active);
-        self
+    /// Makes this the response to the `active` request. HTTP/1.0 has no chunked encoding.
+    pub(super) fn start(self, active: Active, version: Version) -> Self {
+        let is_chunked = matches!(self.kind, Kind::Chunks(_)) && version != Version::HTTP_10;
+        active.0.hangup.response_started(is_chunked);
+        let kind = match self.kind {
+            Kind::Chunks(chunks) if !is_chunked => {
+                Kind::Chunks(Box::pin(Withholding::new(chunks, Rc::clone(&active.0))))
+            }
+            kind => kind,
+        };
+        Self { kind, active: Some(active) }
     }
 }
 

@@ -5,23 +5,34 @@
 //!
 //! The end of the input does not prove that the client has left, because `nc -N` and `socat` half-close the
 //! socket and wait for the response. Only output tells the two apart: a closed socket answers it with a
-//! reset. Every response starts with the same byte, so that byte is sent early as a probe and left out of the
-//! response later.
+//! reset. So the server sends a byte as a probe, which must not change the response:
 //!
-//! ```text
-//! input ends before the response starts ── PROBE_AFTER ── probe ─┬─ reset: the client is gone
-//!                                                                └─ nothing: it waits for the response
-//! input ends while the response is streaming ────────────────────── the client is gone
-//! ```
+//! - before the response, the next byte of `HTTP/1.`, which is left out of the response later;
+//! - between two chunks, a leading zero of the next chunk's size;
+//! - within an HTTP/1.0 body, the last byte so far, which [`Withholding`] has kept back.
+//!
+//! A client may half-close first and leave later, so the first two are repeated at growing intervals. After the
+//! last probe, only the response's next output reveals that the client has left.
 
 use std::cell::Cell;
+use std::io;
+use std::pin::Pin;
 use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_lite::stream::{Fuse, Stream, StreamExt};
 
 use super::Connection;
+use super::answer::Chunks;
 use crate::limits::PROBE_AFTER;
 
-/// The first byte of every status line.
-pub(super) const PROBE: &[u8] = b"H";
+/// The start of every status line.
+pub(super) const STATUS_PREFIX: &[u8] = b"HTTP/1.";
+/// Most probes in a row. Go's client accepts 16 digits in a chunk size, of which the size itself takes up to 8.
+const PROBES_MAX: usize = STATUS_PREFIX.len();
+/// The time between the first two probes. It doubles, so together they cover a minute.
+const PROBE_INTERVAL_MS: u64 = 1_000;
 
 /// Lets a handler declare that the rest of its request only reads.
 #[derive(Clone)]
@@ -54,9 +65,24 @@ pub(super) struct Hangup {
     request: Cell<u64>,
     /// Set while the current request may be cancelled.
     watch: Cell<Option<Watch>>,
-    has_responded: Cell<bool>,
+    output: Cell<Output>,
+    /// The number of probes since the last output, and the earliest time for the next one.
+    probes: Cell<usize>,
+    probe_due_ms: Cell<u64>,
     /// All further output is discarded, so that a cancelled response cannot look complete.
     is_gone: Cell<bool>,
+}
+
+/// How far the current response is, which decides the probe.
+#[derive(Clone, Copy, Default)]
+enum Output {
+    #[default]
+    NotStarted,
+    /// A chunked response whose head may still be in hyper's buffer.
+    ChunkedHead,
+    Chunked,
+    /// A body without chunk sizes.
+    Plain,
 }
 
 #[derive(Clone, Copy)]
@@ -82,10 +108,15 @@ enum Input {
 pub(super) enum Step {
     Wait,
     Read,
-    /// Checks whether the socket was reset, after sending the probe if `may_probe`.
-    Check {
-        may_probe: bool,
-    },
+    /// Checks whether the socket was reset, after sending the probe, if any.
+    Check(Option<Probe>),
+}
+
+pub(super) enum Probe {
+    /// The next byte of [`STATUS_PREFIX`].
+    Status,
+    /// A leading zero of a chunk size.
+    Chunk,
 }
 
 impl Hangup {
@@ -102,19 +133,32 @@ impl Hangup {
         self.is_gone() && self.watch.get().is_some()
     }
 
-    pub fn response_started(&self) {
-        self.has_responded.set(true);
+    pub fn response_started(&self, is_chunked: bool) {
+        self.output.set(if is_chunked { Output::ChunkedHead } else { Output::Plain });
+    }
+
+    pub fn output_written(&self) {
+        if let Output::ChunkedHead = self.output.get() {
+            self.output.set(Output::Chunked);
+        }
+        self.probes.set(0);
+        self.probe_due_ms.set(0);
+    }
+
+    pub fn probe_sent(&self, now_ms: u64) {
+        let earlier = self.probes.replace(self.probes.get() + 1);
+        self.probe_due_ms.set(now_ms + (PROBE_INTERVAL_MS << earlier));
     }
 
     pub fn request_ended(&self) {
         self.request.set(self.request.get() + 1);
         self.watch.set(None);
-        self.has_responded.set(false);
+        self.output.take();
     }
 
     /// Returns whether the connection must be woken to check its socket.
     pub fn tick(&self) -> bool {
-        let is_due = matches!(self.input(), Some(Input::Exhausted { .. }));
+        let is_due = self.is_input_exhausted();
         if is_due {
             self.set_input(Input::Exhausted { is_check_due: true });
         }
@@ -128,8 +172,14 @@ impl Hangup {
             Input::Exhausted { is_check_due: false } => Step::Wait,
             Input::Exhausted { is_check_due: true } => {
                 self.set_input(Input::Exhausted { is_check_due: false });
-                let is_slow = now_ms().saturating_sub(watch.since_ms) >= PROBE_AFTER.as_millis() as u64;
-                Step::Check { may_probe: is_slow && !self.has_responded.get() }
+                let now_ms = now_ms();
+                let is_slow = now_ms.saturating_sub(watch.since_ms) >= PROBE_AFTER.as_millis() as u64;
+                Step::Check(match self.output.get() {
+                    _ if self.probes.get() == PROBES_MAX || now_ms < self.probe_due_ms.get() => None,
+                    Output::NotStarted if is_slow => Some(Probe::Status),
+                    Output::Chunked => Some(Probe::Chunk),
+                    _ => None,
+                })
             }
         }
     }
@@ -138,23 +188,59 @@ impl Hangup {
         self.set_input(Input::Open);
     }
 
-    pub fn input_continues(&self) {
-        self.set_input(Input::Exhausted { is_check_due: true });
-    }
-
+    /// Records that the current request's input has ended, with or without another request behind it.
     pub fn input_ended(&self) {
-        // No probe fits into a response that has started, and its next chunk may be minutes away.
-        if self.has_responded.get() && self.input() == Some(Input::Open) {
-            self.set_gone();
-        }
         self.set_input(Input::Exhausted { is_check_due: true });
     }
 
-    fn input(&self) -> Option<Input> {
-        self.watch.get().map(|watch| watch.input)
+    fn is_input_exhausted(&self) -> bool {
+        self.watch.get().is_some_and(|watch| matches!(watch.input, Input::Exhausted { .. }))
     }
 
     fn set_input(&self, input: Input) {
         self.watch.set(self.watch.get().map(|watch| Watch { input, ..watch }));
+    }
+}
+
+/// A streamed HTTP/1.0 body. It has no framing that could carry a probe, so its last byte is kept back until more
+/// follows or the client's input ends.
+pub(super) struct Withholding {
+    chunks: Fuse<Chunks>,
+    connection: Rc<Connection>,
+    /// Returned next. It precedes `withheld`.
+    ready: Bytes,
+    withheld: Bytes,
+}
+
+impl Withholding {
+    pub fn new(chunks: Chunks, connection: Rc<Connection>) -> Self {
+        Self { chunks: chunks.fuse(), connection, ready: Bytes::new(), withheld: Bytes::new() }
+    }
+}
+
+impl Stream for Withholding {
+    type Item = io::Result<Bytes>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+        while self.ready.is_empty() {
+            let polled = self.chunks.poll_next(cx);
+            let releases = match &polled {
+                Poll::Pending => self.connection.hangup.is_input_exhausted(),
+                Poll::Ready(chunk) => !matches!(chunk, Some(Err(_))),
+            };
+            let released = if releases { std::mem::take(&mut self.withheld) } else { Bytes::new() };
+            match polled {
+                Poll::Ready(Some(Ok(mut chunk))) => {
+                    self.withheld = chunk.split_off(chunk.len().saturating_sub(1));
+                    self.ready = chunk;
+                }
+                other if released.is_empty() => return other,
+                _ => {}
+            }
+            if !released.is_empty() {
+                return Poll::Ready(Some(Ok(released)));
+            }
+        }
+        Poll::Ready(Some(Ok(std::mem::take(&mut self.ready))))
     }
 }

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 
 use super::Connection;
 use super::address::{Overflow, RequestLine};
-use super::hangup::{PROBE, Step};
+use super::hangup::{Probe, STATUS_PREFIX, Step};
 use crate::socket::Stream;
 
 /// Memory zeroed and lent to a stream that must be waited for, or that cannot read otherwise.
@@ -30,8 +30,8 @@ pub(super) struct HyperIo<S> {
     held: VecDeque<u8>,
     /// A byte that was read while watching for a hang-up. It follows `held`.
     peeked: Option<u8>,
-    /// The first byte of the next response has been sent already.
-    has_probed: bool,
+    /// How many bytes of the next response have been sent already, as probes.
+    sent_early: usize,
 }
 
 impl<S: Stream> HyperIo<S> {
@@ -42,15 +42,7 @@ impl<S: Stream> HyperIo<S> {
     /// Of a connection this side has opened.
     pub(super) fn outgoing(stream: S) -> Self {
         let (request_line, held) = Default::default();
-        Self {
-            stream,
-            is_waiting: false,
-            connection: None,
-            request_line,
-            held,
-            peeked: None,
-            has_probed: false,
-        }
+        Self { stream, is_waiting: false, connection: None, request_line, held, peeked: None, sent_early: 0 }
     }
 
     pub(super) fn into_stream(self) -> S {
@@ -71,12 +63,16 @@ impl<S: Stream> HyperIo<S> {
                 Step::Wait => return,
                 Step::Read => match self.peek(cx) {
                     Poll::Pending => return hangup.input_is_open(),
-                    Poll::Ready(true) => hangup.input_continues(),
-                    Poll::Ready(false) => hangup.input_ended(),
+                    Poll::Ready(()) => {
+                        hangup.input_ended();
+                        // hyper may be waiting for the byte that was read, and the body may have one to release.
+                        cx.waker().wake_by_ref();
+                    }
                 },
-                Step::Check { may_probe } => {
-                    if may_probe && !connection.is_write_blocked.get() {
-                        self.probe(cx);
+                Step::Check(probe) => {
+                    if probe.is_some_and(|probe| !connection.is_write_blocked.get() && self.probe(probe, cx))
+                    {
+                        hangup.probe_sent(connection.now_ms());
                     }
                     if self.stream.is_broken() {
                         hangup.set_gone();
@@ -89,30 +85,31 @@ impl<S: Stream> HyperIo<S> {
         }
     }
 
-    /// Returns whether more input follows. An error counts as its end: TLS reports a half-close without a
-    /// `close_notify` that way.
-    fn peek(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+    /// Waits for one more byte or the end of the input. An error counts as its end: TLS reports a half-close
+    /// without a `close_notify` that way.
+    fn peek(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.peeked.is_none() {
             let mut byte = [0];
             self.is_waiting = true;
             let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut byte));
             self.is_waiting = false;
-            if !matches!(read, Ok(1)) {
-                return Poll::Ready(false);
-            }
-            self.peeked = Some(byte[0]);
-            // hyper may be waiting for this byte.
-            cx.waker().wake_by_ref();
+            self.peeked = matches!(read, Ok(1)).then_some(byte[0]);
         }
-        Poll::Ready(true)
+        Poll::Ready(())
     }
 
-    fn probe(&mut self, cx: &mut Context<'_>) {
-        if !self.has_probed {
-            self.has_probed = matches!(Pin::new(&mut self.stream).poll_write(cx, PROBE), Poll::Ready(Ok(1)));
-            // hyper's next flush completes this one, and reports its error.
-            let _ = Pin::new(&mut self.stream).poll_flush(cx);
-        }
+    /// Returns whether the probe was sent.
+    fn probe(&mut self, probe: Probe, cx: &mut Context<'_>) -> bool {
+        let byte = match probe {
+            Probe::Status => STATUS_PREFIX.get(self.sent_early),
+            Probe::Chunk => Some(&b'0'),
+        };
+        let Some(&byte) = byte else { return false };
+        let is_sent = matches!(Pin::new(&mut self.stream).poll_write(cx, &[byte]), Poll::Ready(Ok(1)));
+        self.sent_early += usize::from(is_sent && matches!(probe, Probe::Status));
+        // hyper's next flush completes this one, and reports its error.
+        let _ = Pin::new(&mut self.stream).poll_flush(cx);
+        is_sent
     }
 
     /// Returns how many of the next `length` bytes of output count as written without being sent, if any.
@@ -120,10 +117,12 @@ impl<S: Stream> HyperIo<S> {
         if self.is_gone() {
             return Some(length());
         }
-        (self.has_probed && length() > 0).then(|| {
-            self.has_probed = false;
-            PROBE.len()
-        })
+        if self.sent_early == 0 {
+            return None;
+        }
+        let count = self.sent_early.min(length());
+        self.sent_early -= count;
+        Some(count)
     }
 
     fn is_gone(&self) -> bool {

@@ -154,6 +154,7 @@ impl Connections {
         let io = RefCell::new(io::HyperIo::new(stream, Rc::clone(connection)));
         let service = service_fn(|request: Request<Incoming>| {
             let active = Active::new(connection);
+            let version = request.version();
             let waits = request.headers().contains_key(EXPECT);
             let mut request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
             let overflow = io.borrow_mut().take_overflow().transpose();
@@ -176,8 +177,7 @@ impl Connections {
                 if !connection.skip_rest(waits).await {
                     answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                connection.hangup.response_started();
-                Ok::<_, Infallible>(answer.map(|answer| answer.holding(active)))
+                Ok::<_, Infallible>(answer.map(|answer| answer.start(active, version)))
             }
         });
         let mut served = Builder::new()
@@ -410,6 +410,7 @@ impl Connection {
 
     fn note_written(&self, count: usize) {
         self.is_write_blocked.set(false);
+        self.hangup.output_written();
         self.last_write_ms.set(self.now_ms());
         self.table.count(|stats| stats.bytes_written += count as u64);
     }
