@@ -6,6 +6,7 @@ use http::Response;
 use http::header::{self, HeaderName};
 use tidemark_net::http1::{Answer, answer_length};
 
+use super::parameters::decode;
 use super::{Head, Parameters};
 use crate::config;
 use crate::influxql::{REDACTED, has_secret_clause, redact_passwords, redact_url};
@@ -75,7 +76,7 @@ fn line(head: &Head, reply: &Response<Answer>, now_ns: i64, took_ns: u64) -> Str
         head.form.get().map(|fields| form(fields, binds_secret)).unwrap_or_default(),
         reply.status().as_u16(),
         answer_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
-        or_dash(&redact_url(head.header(header::REFERER))),
+        or_dash(&referer(head.header(header::REFERER))),
         or_dash(head.header(header::USER_AGENT)),
         head.request_id.to_str().unwrap_or("-"),
         took_ns / 1000,
@@ -121,6 +122,26 @@ fn target(path: &str, parameters: &Parameters, binds_secret: bool) -> String {
         separator = '&';
     }
     truncate(&mut text);
+    text
+}
+
+/// Returns a page's URL without secrets. Its query and its fragment may both hold the parameters of a request,
+/// or another URL.
+fn referer(url: &str) -> String {
+    const SEPARATORS: [char; 3] = ['?', '&', '#'];
+    let binds_secret = has_secret_clause(&decode(url));
+    let mut text = String::new();
+    for part in redact_url(url).split_inclusive(SEPARATORS) {
+        let pair = part.trim_end_matches(SEPARATORS);
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let value = decode(value);
+        let is_public = shown(&decode(name), &value, binds_secret) == value && redact_url(&value) == value;
+        if is_public || value.is_empty() {
+            text.push_str(part);
+        } else {
+            let _ = write!(text, "{name}={REDACTED}{}", &part[pair.len()..]);
+        }
+    }
     text
 }
 

@@ -71,8 +71,9 @@ fn in_url(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
     let rest = &text[start..url.end];
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    // Otherwise the authority may have ended at an unescaped `/`, `?` or `#` of the password.
-    let is_complete = has_port || !authority.contains([':', '@']);
+    // Otherwise the authority may have ended at an unescaped `/`, `?` or `#` of the password: `me:12` looks like a
+    // host and a port.
+    let is_complete = !authority.contains([':', '@']) || (has_port && authority.contains(['@', '[']));
     let mut secrets = Vec::new();
     if let Some(end) = if is_complete { authority.rfind('@') } else { rest.rfind('@') } {
         // A name without a password is often a token.
@@ -124,8 +125,8 @@ fn in_destinations(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Finds the strings after `CREATE USER name` and after `SET`. They are passwords even if the keyword `PASSWORD`
-/// is misspelled or missing.
+/// Finds the quoted values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are passwords
+/// even if the keyword `PASSWORD` is misspelled or missing.
 fn in_user_statements(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets = Vec::new();
     for statement in spans.split(|span| span.kind == SpanKind::Semicolon) {
@@ -138,7 +139,13 @@ fn in_user_statements(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
             _ => false,
         };
         if sets_password {
-            secrets.extend(rest.filter(|span| span.kind == SpanKind::String).map(|span| span.range.clone()));
+            let mut follows_for = false;
+            for Span { range, kind } in rest {
+                if *kind == SpanKind::String || (*kind == SpanKind::QuotedName && !follows_for) {
+                    secrets.push(range.clone());
+                }
+                follows_for = &lower[range.clone()] == "for";
+            }
         }
     }
     secrets
@@ -231,6 +238,9 @@ mod tests {
             (&format!("{create} 'me:"), "x", "@h:2'"),
             (&format!("{create} \"http://me:"), "x", "@h:2\""),
             (&format!("{create} 'http://h:2?u=me&p="), "x", "'"),
+            (&format!("{create} 'http://me:"), "12/x", "@h'"),
+            ("CREATE USER a WITH ", "\"x\"", ""),
+            ("SET PASSWD FOR \"a\" = ", "\"x\"", ""),
             ("connect https://me:", "x", "@h:8086 now"),
             ("CREATE USER a WITH PASSWORD = ", "'x'", ""),
             ("CREATE USER a WITH PASSWORD ", "'it's; x'", ""),
@@ -252,7 +262,7 @@ mod tests {
         }
         for text in [
             "SELECT \"password\", password_age FROM m WHERE a = 'bad password given' AND b = 'é'",
-            "SELECT v FROM m WHERE url = 'http://h:80/a@b' AND mail = 'a@b'",
+            "SELECT v FROM m WHERE url = 'http://h/a@b' AND mail = 'a@b'",
         ] {
             assert_eq!(redact_passwords(text), text);
         }
@@ -262,6 +272,9 @@ mod tests {
     fn a_url_keeps_everything_but_its_secrets() {
         for (url, expected) in [
             ("http://me:x@h:1/a@b", "http://me:[REDACTED]@h:1/a@b"),
+            ("http://me:12/x@h", "http://me:[REDACTED]@h"),
+            ("http://me:12?x@h:1/a", "http://me:[REDACTED]@h:1/a"),
+            ("http://[::1]:1/a@b", "http://[::1]:1/a@b"),
             ("http://me:x@y/z#@h:1", "http://me:[REDACTED]@h:1"),
             ("me:x://y@h:1", "me:[REDACTED]@h:1"),
             ("https://token@h", "https://[REDACTED]@h"),

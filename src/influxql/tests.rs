@@ -159,6 +159,22 @@ fn passwords_are_not_displayed() {
     assert_eq!(text, "SET PASSWORD FOR a = [REDACTED]");
 }
 
+#[test]
+fn an_error_hides_a_password_whose_keyword_is_missing() {
+    for (text, expected) in [
+        ("CREATE USER b WITH 'x'", "found [REDACTED], expected PASSWORD at"),
+        ("CREATE USER b WITH \"x\"", "found [REDACTED], expected PASSWORD at"),
+        ("CREATE USER \"b\" 'x'", "found [REDACTED], expected WITH at"),
+        ("SET 'x'", "found [REDACTED], expected PASSWORD at"),
+        ("CREATE USER b WITH PASSWORD 'it'sx'", "found [REDACTED], expected ; at"),
+        ("CREATE USER 'b' WITH PASSWORD 'x'", "found b, expected identifier at"),
+        ("CREATE USER b WITH PASWORD 'x'", "found PASWORD, expected PASSWORD at"),
+        ("CREATE USER b WITH PASSWORD 'x'; DROP 'y'", "found y, expected"),
+    ] {
+        assert!(error(text).starts_with(expected), "{text}: {}", error(text));
+    }
+}
+
 /// Texts made to exhaust a parser's stack or memory are refused, or parsed in bounds; on a small stack.
 #[test]
 fn hostile_texts_are_refused_in_bounds() {

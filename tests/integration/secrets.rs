@@ -1,6 +1,8 @@
 //! Password hashes, data and secrets are not exposed to other users of the machine.
 
 use std::fs::{self, Permissions};
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -81,4 +83,28 @@ fn the_shell_does_not_print_a_password_in_its_host() {
     let node = Node::start(ONE_CORE);
     let run = shell(&node, &["-host", "me:hunter2@127.0.0.1", "-execute", "SHOW DATABASES"]);
     assert!(run.err.contains("-password") && !run.err.contains("hunter2"), "{}", run.err);
+}
+
+#[test]
+fn the_access_log_hides_the_secrets_of_a_referer() {
+    let node = Node::start(&format!("log-enabled = true\n{ONE_CORE}"));
+    let cases = [
+        ("http://me:hunter2@h/?u=me&p=hunter2&db=a", "http://me:[REDACTED]@h/?u=me&p=[REDACTED]&db=a"),
+        ("http://me:12/hunter2@h/", "http://me:[REDACTED]@h/"),
+        ("http://h/?%70=hunter2", "http://h/?%70=[REDACTED]"),
+        ("http://h/#p=hunter2", "http://h/#p=[REDACTED]"),
+        ("http://h/?a=1#/b?p=hunter2", "http://h/?a=1#/b?p=[REDACTED]"),
+        ("http://h/?next=%2Fquery%3Fp%3Dhunter2", "http://h/?next=[REDACTED]"),
+        ("http://h/?q=SET+PASSWORD+FOR+a+%3D+%27hunter2%27", "http://h/?q=[REDACTED]"),
+        ("http://h/?params=hunter2&q=SET+PASSWORD+FOR+a+%3D+$x", "http://h/?params=[REDACTED]&q=[REDACTED]"),
+        ("http://h:1/a?q=SHOW+USERS&rp=x#top", "http://h:1/a?q=SHOW+USERS&rp=x#top"),
+    ];
+    for (at, (referer, expected)) in cases.into_iter().enumerate() {
+        let mut stream = TcpStream::connect(node.client().address).expect("connected");
+        write!(stream, "GET /ping?case={at} HTTP/1.0\r\nReferer: {referer}\r\n\r\n").expect("sent");
+        let line =
+            || node.log().lines().find(|line| line.contains(&format!("?case={at} "))).map(str::to_owned);
+        wait_until("the request is logged", || line().is_some());
+        assert!(line().is_some_and(|line| line.contains(&format!("\"{expected}\""))), "{:?}", line());
+    }
 }

@@ -292,6 +292,8 @@ impl Parser<'_> {
 
     fn parse_create_user(&mut self) -> Result<Statement> {
         let name = self.parse_ident()?;
+        // The password may follow without its keywords.
+        self.is_in_secret_clause = true;
         self.expect_all(&[Token::With, Token::Password])?;
         let password = self.parse_string()?;
         let admin = self.next_is(Token::With);

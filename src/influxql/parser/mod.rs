@@ -50,7 +50,7 @@ struct Parser<'a> {
     put_back: usize,
     depth: usize,
     nodes: usize,
-    /// Whether the statement has had `PASSWORD` or `DESTINATIONS`.
+    /// Whether the statement has had `SET`, `CREATE USER name`, `PASSWORD` or `DESTINATIONS`.
     is_in_secret_clause: bool,
     /// Positions of the tokens that an error must not quote.
     secrets: Vec<Position>,
@@ -112,9 +112,17 @@ impl<'a> Parser<'a> {
     /// word, as InfluxDB's does: it is usually a misspelled keyword.
     fn track_secrets(&mut self, lexeme: &Lexeme, first_char: Option<char>) {
         match lexeme.token {
-            Token::Password | Token::Destinations => self.is_in_secret_clause = true,
+            Token::Set | Token::Password | Token::Destinations => self.is_in_secret_clause = true,
             Token::Semicolon => self.is_in_secret_clause = false,
             _ if self.is_in_secret_clause && matches!(first_char, Some('\'' | '"' | '$')) => {
+                self.secrets.push(lexeme.position);
+            }
+            // The rest of a secret that contains an unescaped quote.
+            Token::Ident | Token::Integer
+                if self.secrets.last().is_some_and(|secret| {
+                    self.recent.last().is_some_and(|last| last.position == *secret)
+                }) =>
+            {
                 self.secrets.push(lexeme.position);
             }
             _ => {}
