@@ -647,3 +647,20 @@ fn limit_counts_each_measurement_of_a_subquery() {
         assert_eq!(pieces.into_iter().flat_map(|(_, _, values)| values).collect::<Vec<_>>(), expected);
     }
 }
+
+#[test]
+fn a_math_function_of_anything_but_a_number_is_null() {
+    let source = source("m,host=a i=1i,b=true,s=\"x\" 1", "");
+    for (query, expected) in [
+        ("SELECT abs(host) FROM m", EMPTY),
+        ("SELECT abs(host), sin(s), round(b), pow(i, host) + 1, i FROM m", "[[1,null,null,null,null,1"),
+        ("SELECT abs(max(host)), abs(last(s)), max(i) FROM m", "[[0,null,null,1"),
+        ("SELECT * FROM (SELECT abs(host), sin(s), i FROM m)", "[[1,null,1,null"),
+        ("SELECT abs(host), i FROM (SELECT i FROM m GROUP BY host)", "[[1,null,1"),
+        ("SELECT asin(i) FROM m", "[[1,1.5707963267948966"),
+    ] {
+        assert_eq!(values(&source, query), expected, "{query}");
+    }
+    let text = ask(&source, "SELECT abs(host) + 1, i FROM m");
+    assert!(text.contains("type error: abs(host::tag) + 1: incompatible types: tag and integer"), "{text}");
+}

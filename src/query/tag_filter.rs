@@ -8,7 +8,7 @@ use crate::influxql::ast::{Binary, BinaryOp, Expr, Regex};
 use super::error::{QueryError, Result};
 
 /// `is_field` says which names are fields: a comparison of a field tells nothing about a series and holds for all, as
-/// does one with anything but a text or a regex.
+/// does one with anything but a text, a regex or another tag.
 pub fn tag_filter(condition: &Expr, is_field: &dyn Fn(&str) -> bool) -> Result<TagFilter> {
     match condition {
         Expr::Paren(inner) => tag_filter(inner, is_field),
@@ -28,11 +28,6 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
     refuse_calls(&binary.left)?;
     refuse_calls(&binary.right)?;
     let (var, value) = match (binary.left.unparenthesized(), binary.right.unparenthesized()) {
-        (Expr::VarRef(_), Expr::VarRef(_)) => {
-            let Binary { op, left, right } = binary;
-            let text = format!("tags cannot be compared with each other: {left} {} {right}", op.symbol());
-            return Err(QueryError::statement(text));
-        }
         (Expr::VarRef(var), value) | (value, Expr::VarRef(var)) => (var, value),
         _ => return Err(QueryError::statement("invalid tag comparison operator")),
     };
@@ -49,6 +44,14 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
         Expr::String(value) if negated => TagFilter::NotEqual { name, value: value.as_bytes().to_vec() },
         Expr::String(value) => TagFilter::Equal { name, value: value.as_bytes().to_vec() },
         Expr::Regex(regex) => matching(regex, name, negated),
+        // InfluxDB's index does not compare the values. `a = b` selects the series that have both tags, and
+        // `a != b` those that have only the first.
+        Expr::VarRef(other) if !is_field(&other.name) => {
+            let has = |name| TagFilter::NotEqual { name, value: Vec::new() };
+            let lacks = |name| TagFilter::Equal { name, value: Vec::new() };
+            let other = other.name.as_bytes().to_vec();
+            TagFilter::And(vec![has(name), if negated { lacks(other) } else { has(other) }])
+        }
         _ => TagFilter::Constant(true),
     })
 }
@@ -85,6 +88,24 @@ fn refuse_calls(expr: &Expr) -> Result<()> {
     });
     match call {
         Some(call) => Err(QueryError::statement(format!("invalid function call in condition: {call}"))),
+        None => Ok(()),
+    }
+}
+
+/// Fails if the condition compares two names, for statements in which InfluxDB compares their values.
+pub fn refuse_compared_names(condition: &Expr) -> Result<()> {
+    let mut found = None;
+    condition.walk(&mut |expr| {
+        if let Expr::Binary(binary) = expr
+            && [&binary.left, &binary.right]
+                .iter()
+                .all(|side| matches!(side.unparenthesized(), Expr::VarRef(_)))
+        {
+            found.get_or_insert(expr);
+        }
+    });
+    match found {
+        Some(expr) => Err(QueryError::statement(format!("tags cannot be compared with each other: {expr}"))),
         None => Ok(()),
     }
 }

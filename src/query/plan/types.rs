@@ -163,7 +163,7 @@ fn call_type(call: &Call, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Typ
     }
     let first = types.first().copied().unwrap_or(Type::Unknown);
     if is_math_function(&call.name) {
-        return math_type(&call.name, &types);
+        return Ok(math_type(&call.name, &types));
     }
     Ok(match call.name.as_str() {
         "mean"
@@ -188,29 +188,16 @@ fn call_type(call: &Call, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Typ
     })
 }
 
-fn math_type(name: &str, types: &[Type]) -> Result<Type> {
-    const ORDINALS: [&str; 2] = ["first", "second"];
-    let wrong = |at: usize| {
-        QueryError::statement(format!(
-            "invalid argument type for the {} argument in {name}(): {}",
-            ORDINALS[at.min(1)],
-            types[at].name()
-        ))
-    };
-    for (at, &argument) in types.iter().enumerate() {
-        let good = match name {
-            "asin" | "acos" => matches!(argument, Type::Float | Type::Unknown),
-            _ => argument.is_number() || argument == Type::Unknown,
-        };
-        if !good {
-            return Err(wrong(at));
-        }
-    }
-    Ok(match name {
-        "abs" | "floor" | "ceil" | "round" => types.first().copied().unwrap_or(Type::Unknown),
-        "pow" => types.iter().copied().fold(Type::Unknown, Type::stronger),
+/// An argument that is not a number is no error: the result is null. As in InfluxDB, that null has the type of the
+/// first argument.
+fn math_type(name: &str, types: &[Type]) -> Type {
+    let first = types.first().copied().unwrap_or(Type::Unknown);
+    match name {
+        _ if first != Type::Unknown && !first.is_number() => first,
+        "abs" | "floor" | "ceil" | "round" => first,
+        "pow" => types.iter().copied().filter(|kind| kind.is_number()).fold(Type::Unknown, Type::stronger),
         _ => Type::Float,
-    })
+    }
 }
 
 fn is_number_literal(expr: &Expr) -> bool {

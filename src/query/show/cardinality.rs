@@ -12,6 +12,7 @@ use crate::influxql::ast::{CardinalityOf, Dimension, Expr, ShowCardinality};
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{Cell, Cut, ResultSink, Series};
 use crate::query::source::DataSource;
+use crate::query::tag_filter::refuse_compared_names;
 
 use super::catalog::{self, Condition, Names};
 use super::tags::keys_matching;
@@ -105,6 +106,7 @@ async fn count(
     source: &impl DataSource,
 ) -> Result<BTreeMap<Group, BTreeSet<Vec<u8>>>> {
     let condition = Condition::new(statement.condition.as_ref(), request)?;
+    condition.expr.iter().try_for_each(refuse_compared_names)?;
     let mut groups: BTreeMap<Group, BTreeSet<Vec<u8>>> = BTreeMap::new();
     for (place, names) in Names::by_place(&statement.sources, request, source)? {
         let wanted_keys = match &statement.of {

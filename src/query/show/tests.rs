@@ -337,6 +337,22 @@ fn tag_keys_and_values_are_listed_per_measurement() {
 }
 
 #[test]
+fn a_comparison_of_two_names_tests_which_tags_a_series_has() {
+    check(&[
+        ("SHOW TAG KEYS WHERE s != \"ok\"", "cpu: host, region"),
+        ("SHOW TAG KEYS WHERE \"ok\" = s", "cpu: host, region"),
+        ("SHOW SERIES WHERE host = \"ok\"", ""),
+        ("SHOW SERIES WHERE host != region", ": cpu,host=server01"),
+        ("SHOW TAG VALUES FROM disk WITH KEY = host WHERE host = region", "disk: host server03"),
+        ("SHOW SERIES WHERE s > \"ok\"", "error: invalid tag comparison operator"),
+        (
+            "SHOW SERIES EXACT CARDINALITY WHERE host = region",
+            "error: tags cannot be compared with each other: host = region",
+        ),
+    ]);
+}
+
+#[test]
 fn field_keys_have_their_types() {
     check(&[
         (
