@@ -19,6 +19,17 @@ pub struct Limits {
     pub budget_bytes: u64,
 }
 
+/// Bytes a filled window takes on its way to the response: time, value and presence, twice while columns are joined.
+pub(super) const FILLED_BYTES: u64 = 32;
+
+impl Limits {
+    /// Returns the most windows that a fill may produce. They take memory even if their number has no limit.
+    pub(super) fn windows_max(&self) -> u64 {
+        let by_memory = if self.budget_bytes == 0 { u64::MAX } else { self.budget_bytes / FILLED_BYTES };
+        if self.buckets_max == 0 { by_memory } else { self.buckets_max.min(by_memory) }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self { buckets_max: 0, series_max: 0, points_max: 0, budget_bytes: 256 << 20 }

@@ -29,8 +29,7 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use crate::influxql::ast::Fill;
 
-use super::control::Control;
-use super::control::Limits;
+use super::control::{Control, FILLED_BYTES, Limits};
 use super::error::{QueryError, Result};
 use super::functions::fill;
 use super::plan::{CallInput, CallNode, CallPlan, Output, Plan};
@@ -40,9 +39,6 @@ use calls::{CallState, Ending, join};
 use gather::Gathered;
 use lanes::Lanes;
 use legs::InBatch;
-
-/// Bytes a filled window takes on its way to the answer: time, value and presence, twice while columns are joined.
-const FILLED_BYTES: u64 = 32;
 
 /// Rows of a piece of the answer at most, and its cells about: what is made, encoded and sent in one go.
 const PIECE_ROWS: usize = 8192;
@@ -156,6 +152,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     }
                 }
             }
+            InBatch::Truncated { windows, .. } => {
+                let limits = self.control.limits();
+                let max = limits.windows_max();
+                return Err(too_many_windows(QueryError::BucketsMax { wanted: windows, max }, max, &limits));
+            }
             InBatch::Rows(batch) => {
                 self.control.read(batch.times.len() as u64)?;
                 if plan.calls.is_empty() {
@@ -164,7 +165,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 self.control.spent(CALL_NS * (batch.times.len() * fed.len()) as u64).await?;
                 for &at in fed {
                     let (call, ending) = (&mut group.calls[at], &mut self.endings[at]);
-                    if ending.is_ended || call.has_results(rows_wanted(plan)) {
+                    if ending.is_ended || call.has_results(plan.rows_wanted()) {
                         continue;
                     }
                     match call.first_outside(plan, &batch.times, &batch.columns) {
@@ -198,7 +199,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Skips the remaining rows of the current series once its LIMIT is reached.
     fn skip_beyond_limit(&mut self) {
         let Some(group) = self.group.as_mut().filter(|group| !group.skipped) else { return };
-        let has_results = |call: &CallState<'_>| call.has_results(rows_wanted(self.plan));
+        let has_results = |call: &CallState<'_>| call.has_results(self.plan.rows_wanted());
         if group.limit_left == Some(0) || (!group.calls.is_empty() && group.calls.iter().all(has_results)) {
             group.skipped = true;
             // With one series only there is nothing more to read.
@@ -263,9 +264,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             return Ok(());
         }
         let limits = self.control.limits();
-        let windows_max = self.windows_max();
+        let windows_max = limits.windows_max();
         let fills = gather::pending_fill(self.plan).is_none();
-        let rows_wanted = rows_wanted(self.plan);
+        let rows_wanted = self.plan.rows_wanted();
         let mut finished = Vec::with_capacity(calls.len());
         for (call, ending) in calls.into_iter().zip(&mut self.endings) {
             let made = call.finish(fills, rows_wanted, windows_max, ending, &self.control).await;
@@ -305,13 +306,6 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
         self.group = None;
         Ok(())
-    }
-
-    /// Most windows a fill may make: they take memory even where no limit on their number is set.
-    fn windows_max(&self) -> u64 {
-        let limits = self.control.limits();
-        let by_memory = if limits.budget_bytes == 0 { u64::MAX } else { limits.budget_bytes / FILLED_BYTES };
-        if limits.buckets_max == 0 { by_memory } else { limits.buckets_max.min(by_memory) }
     }
 
     /// Gives out rows of the current series within its OFFSET and LIMIT.
@@ -377,20 +371,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let (held, ordering) = (gathered.bytes() as i64, gathered.ordering_bytes() as i64);
         self.control.hold(ordering)?;
         let limits = self.control.limits();
-        let rows_max = self.windows_max();
+        let rows_max = limits.windows_max();
         let finished = gathered.finish(self.plan, rows_max, &self.control).await;
         self.control.hold(-held - ordering)?;
         self.ready.extend(finished.map_err(|error| too_many_windows(error, rows_max, &limits))?);
         Ok(())
-    }
-}
-
-/// Returns how many results of each call a series needs for its OFFSET and LIMIT. Filled windows count too, and
-/// a range of years has millions of them.
-fn rows_wanted(plan: &Plan) -> u64 {
-    match plan.limit {
-        limit if limit > 0 && !plan.is_gathered() => limit.saturating_add(plan.offset),
-        _ => u64::MAX,
     }
 }
 

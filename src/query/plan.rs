@@ -4,7 +4,8 @@
 //! 1. [`compile`]: semantic checks, the time range ([`condition`]) and the windows;
 //! 2. [`rewrite`]: sources, wildcards and [`types`];
 //! 3. what the cores read ([`inputs`], [`where_clause`]) or fold ([`partials`]), the [`calls`], how columns are made ([`columns`],
-//!    [`eval`], [`stand_ins`]).
+//!    [`eval`], [`stand_ins`]);
+//! 4. [`pushdown`]: how far a LIMIT bounds the subqueries.
 
 pub mod calls;
 pub mod columns;
@@ -14,6 +15,7 @@ pub mod eval;
 pub mod inputs;
 pub mod partials;
 pub mod prune;
+pub mod pushdown;
 pub mod rewrite;
 pub mod stand_ins;
 pub mod time_literal;
@@ -39,6 +41,7 @@ use columns::{column_names, field_name, output_fields, text};
 use eval::ColumnExpr;
 use inputs::{Input, Inputs};
 use partials::Partials;
+use pushdown::{Prefix, push_down_limit};
 use rewrite::{MeasurementAt, Resolved, ResolvedSource, calls_in, refs_in, type_at, type_in};
 use stand_ins::with_stand_ins;
 use types::{Type, is_selector};
@@ -74,6 +77,8 @@ pub struct Plan {
     pub offset: u64,
     pub slimit: u64,
     pub soffset: u64,
+    /// Of a gathered subquery with calls: how many rows of each outer series the outer query reads at most.
+    pub gathered_rows_max: u64,
     /// Least and greatest time to read, inclusive: some calls look before the range.
     pub read: (i64, i64),
     /// The calls the cores compute, when they can compute all.
@@ -107,6 +112,8 @@ pub struct SubqueryRead {
     pub filter: Option<ColumnExpr>,
     /// Per input: the output column of the subquery.
     pub positions: Vec<Option<usize>>,
+    /// Set if the subquery produces only the first rows of each series, which may not be enough.
+    pub prefix: Option<Prefix>,
 }
 
 /// How an output column is made.
@@ -131,6 +138,16 @@ impl Plan {
         self.outer_dimensions < self.dimensions.len()
     }
 
+    /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled
+    /// windows count too, and a range of years has millions of them.
+    pub fn rows_wanted(&self) -> u64 {
+        match self.limit {
+            _ if self.is_gathered() => self.gathered_rows_max,
+            0 => u64::MAX,
+            limit => limit.saturating_add(self.offset),
+        }
+    }
+
     /// Returns whether there is a single source, and a single source in every subquery.
     pub fn reads_one_measurement(&self) -> bool {
         match self.sources.as_slice() {
@@ -151,7 +168,10 @@ pub async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
     dimensions.sort();
     dimensions.dedup();
     let count = dimensions.len();
-    Planner { resolved, final_dimensions: count, control }.plan(dimensions, count, &[]).await
+    let mut plan =
+        Planner { resolved, final_dimensions: count, control }.plan(dimensions, count, &[]).await?;
+    push_down_limit(&mut plan, control.limits().windows_max());
+    Ok(plan)
 }
 
 /// Nanoseconds, about, that a step takes for a field: a wildcard may stand for thousands of them.
@@ -337,6 +357,7 @@ impl Planner<'_> {
             offset: statement.offset,
             slimit: statement.slimit,
             soffset: statement.soffset,
+            gathered_rows_max: u64::MAX,
             read,
             is_null,
         })
@@ -530,6 +551,6 @@ impl Planner<'_> {
         statement.soffset = statement.soffset.saturating_add(outer.soffset);
         let planner = Planner { resolved: &widened, ..*self };
         let plan = planner.plan(inner_dimensions, dimensions.len(), &wanted_tags).await?;
-        Ok(Some(SubqueryRead { plan, filter, positions }))
+        Ok(Some(SubqueryRead { plan, filter, positions, prefix: None }))
     }
 }

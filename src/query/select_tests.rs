@@ -649,6 +649,74 @@ fn limit_counts_each_measurement_of_a_subquery() {
 }
 
 #[test]
+fn an_outer_limit_bounds_the_fill_of_a_subquery() {
+    let source = source(
+        "m,h=a v=1,w=3 1000\nm,h=a v=4 1002\nm,h=a v=2,w=1 1003\nm,h=b v=9 1001\nm,h=b v=5,w=2 1008\nn,h=a v=6 1004",
+        "",
+    );
+    for outer in [
+        "SELECT x FROM (INNER)",
+        "SELECT x + 1 FROM (INNER) GROUP BY h",
+        "SELECT x FROM (SELECT x FROM (INNER) OFFSET 2)",
+        "SELECT x FROM (INNER), (INNER)",
+        "SELECT x FROM (INNER) WHERE x < 2",
+        "SELECT x FROM (SELECT x FROM (INNER)) WHERE x < 2 GROUP BY h",
+        "SELECT difference(x) FROM (INNER) GROUP BY h",
+        "SELECT max(x), count(x) FROM (INNER) WHERE RANGE GROUP BY time(2s), h",
+    ] {
+        for inner in [
+            "SELECT derivative(mean(v)) AS x FROM m WHERE RANGE GROUP BY time(1s) fill(0)",
+            "SELECT derivative(mean(v)) AS x FROM m WHERE RANGE GROUP BY time(1s), h fill(0)",
+            "SELECT mean(v) AS x FROM m, n WHERE RANGE GROUP BY time(1s) fill(0)",
+            "SELECT count(v) AS x FROM m WHERE RANGE GROUP BY time(1s), h",
+            "SELECT max(v) AS x, sum(w) FROM m WHERE RANGE GROUP BY time(1s), h fill(1)",
+        ] {
+            // The far end of the range is years away. The reference has a short range and no limit.
+            for (order, short, long) in [
+                ("ASC", "time >= 998s AND time < 1020s", "time >= 998s AND time < 1000w"),
+                ("DESC", "time >= 990s AND time < 1012s", "time >= -1000w AND time < 1012s"),
+            ] {
+                let all = format!("{} ORDER BY time {order}", outer.replace("INNER", inner));
+                let reference = ask(&source, &all.replace("RANGE", short));
+                let json: serde_json::Value = serde_json::from_str(&reference).expect("JSON");
+                let series = json["results"][0]["series"].as_array().expect(&reference).iter();
+                let rows =
+                    series.flat_map(|one| one["values"].as_array().expect("rows").iter().skip(1).take(3));
+                let expected: Vec<_> = rows.map(|row| row[1].as_f64()).collect();
+                let query = format!("{all} LIMIT 3 OFFSET 1").replace("RANGE", long);
+                let cells = values_within_a_mebibyte(&source, &query).expect(&query);
+                let number = |cell: Cell| match cell {
+                    Cell::Float(value) => Some(value),
+                    Cell::Integer(value) => Some(value as f64),
+                    _ => None,
+                };
+                assert_eq!(cells.into_iter().map(number).collect::<Vec<_>>(), expected, "{query}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_outer_limit_that_needs_too_many_windows_is_refused() {
+    let source = source("m v=1 1000\nm v=4 900000", "");
+    let inner = "(SELECT mean(v) AS x FROM m WHERE time >= 0s AND time < 1000w GROUP BY time(1s) fill(0))";
+    for query in [
+        format!("SELECT x FROM {inner} WHERE x > 0 LIMIT 2"),
+        format!("SELECT sum(x) FROM {inner} LIMIT 1"),
+        format!("SELECT x FROM {inner} LIMIT 1000000"),
+    ] {
+        let found = values_within_a_mebibyte(&source, &query);
+        assert!(matches!(found, Err(QueryError::Memory { .. })), "{query}: {found:?}");
+    }
+}
+
+#[test]
+fn an_outer_limit_does_not_change_what_top_reads() {
+    let source = source(&(0..20).map(|at| format!("m v={at} {at}\n")).collect::<String>(), "");
+    assert_eq!(values(&source, "SELECT * FROM (SELECT top(v, 2) FROM m) LIMIT 1"), "[[18,18");
+}
+
+#[test]
 fn a_math_function_of_anything_but_a_number_is_null() {
     let source = source("m,host=a i=1i,b=true,s=\"x\" 1", "");
     for (query, expected) in [

@@ -125,7 +125,16 @@ impl<'a> CallState<'a> {
 
     /// Returns whether the call has `count` results that later rows cannot change.
     pub fn has_results(&self, count: u64) -> bool {
-        matches!(&self.stage, Stage::Transform { transformer, .. } if transformer.out.times.len() as u64 >= count)
+        let results = match (&self.stage, &self.plan.node) {
+            (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
+            // The later windows of a percentile affect the next series; see `Ending`.
+            (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) => None,
+            (Stage::Reduce { reducers, .. }, CallNode::Reduce { per, .. }) if per.is_empty() => {
+                reducers.values().next().map(|reducer| &reducer.out)
+            }
+            _ => None,
+        };
+        results.is_some_and(|results| results.times.len() as u64 >= count)
     }
 
     pub fn bytes(&self) -> u64 {

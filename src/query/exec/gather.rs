@@ -104,6 +104,7 @@ impl Gathered {
                 sequence = self.filled(&sequence, plan, fill, rows_max, control).await?;
             }
             sequence = self.paged(sequence, plan);
+            sequence.truncate(usize::try_from(plan.gathered_rows_max).unwrap_or(usize::MAX));
         }
         let (times, columns) = self.rows(&sequence, control).await?;
         if times.is_empty() {
@@ -233,7 +234,7 @@ impl Gathered {
         let mut previous: Option<(i64, Option<Value>)> = None;
         let mut at = 0;
         let mut steps = 0;
-        loop {
+        while (out.len() as u64) < plan.gathered_rows_max {
             steps += 1;
             if steps % STEP_ROWS == 0 {
                 control.spent((STEP_ROWS as u64) * CELL_NS).await?;

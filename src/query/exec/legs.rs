@@ -68,7 +68,7 @@ impl<'a, D: DataSource> Legs<'a, D> {
                 PlannedSource::Subquery(read) => {
                     interleaved |= plan.sources.len() > 1;
                     let stream = SelectStream::new(&read.plan, source, control.clone(), seed);
-                    Reading::Subquery { read, stream: Box::new(stream) }
+                    Reading::Subquery { read, stream: Box::new(stream), current: None }
                 }
             };
             legs.push(Leg { reading, head: None, at: 0, ended: false });
@@ -227,20 +227,31 @@ enum Reading<'a, D: DataSource> {
     Subquery {
         read: &'a SubqueryRead,
         stream: Box<SelectStream<'a, D>>,
+        /// If the subquery produces a prefix: the current series, and how many of its rows may still follow.
+        current: Option<(Rc<SeriesId>, u64)>,
     },
 }
 
 /// What a source gives: rows with the plan's inputs as columns, or partials.
 pub enum InBatch {
     Rows(RowBatch),
-    Partials { series: Rc<SeriesId>, windows: Vec<i64>, partials: Vec<PartialColumn> },
+    Partials {
+        series: Rc<SeriesId>,
+        windows: Vec<i64>,
+        partials: Vec<PartialColumn>,
+    },
+    /// Follows the prefix of a subquery's series. The rest would take a fill of so many `windows`.
+    Truncated {
+        series: Rc<SeriesId>,
+        windows: u64,
+    },
 }
 
 impl InBatch {
     pub fn series(&self) -> &Rc<SeriesId> {
         match self {
             Self::Rows(batch) => &batch.series,
-            Self::Partials { series, .. } => series,
+            Self::Partials { series, .. } | Self::Truncated { series, .. } => series,
         }
     }
 
@@ -248,6 +259,7 @@ impl InBatch {
         let times = match self {
             Self::Rows(batch) => &batch.times,
             Self::Partials { windows, .. } => windows,
+            Self::Truncated { .. } => return 0,
         };
         times.get(row).copied().unwrap_or(0)
     }
@@ -324,13 +336,27 @@ impl<D: DataSource> Leg<'_, D> {
                         }
                     }
                 }
-                Reading::Subquery { read, stream } => match stream.next().await? {
-                    None => {
-                        self.ended = true;
-                        None
+                Reading::Subquery { read, stream, current } => {
+                    if let Some(prefix) = read.prefix
+                        && let Some((series, _)) = current.take_if(|(_, rows_left)| *rows_left == 0)
+                    {
+                        self.head = Some(InBatch::Truncated { series, windows: prefix.windows });
+                        break;
                     }
-                    Some(batch) => input_of_subquery(read, plan, batch).map(InBatch::Rows),
-                },
+                    let Some(mut batch) = stream.next().await? else {
+                        self.ended = true;
+                        break;
+                    };
+                    if let Some(prefix) = read.prefix {
+                        let same = current.take().filter(|(series, _)| *series == batch.series);
+                        let rows_left = same.map_or(prefix.rows, |(_, rows_left)| rows_left);
+                        // Each call stops after so many results, so any further rows of their join are incomplete.
+                        let rows = rows_left.min(batch.times.len() as u64);
+                        batch.slice(0..rows as usize);
+                        *current = Some((batch.series.clone(), rows_left - rows));
+                    }
+                    input_of_subquery(read, plan, batch).map(InBatch::Rows)
+                }
             };
         }
         Ok(())

@@ -1,0 +1,103 @@
+//! Passes a query's LIMIT down to its subqueries, so that they do not fill windows that nobody reads.
+//!
+//! A bound never changes a result. There are two kinds:
+//!
+//! - A query that returns the rows of a subquery one for one needs exactly OFFSET + LIMIT rows of each series.
+//! - A condition or a call needs an unknown number. If the subquery's fill would be refused as a whole, it
+//!   produces a [`Prefix`] of each series instead, and is refused only if the query needs more than that.
+
+use super::{CallInput, CallNode, Plan, PlannedSource};
+use crate::influxql::ast::Fill;
+use crate::query::functions::reduce::Reduce;
+use crate::query::window::{MAX_TIME, MIN_TIME};
+
+/// Rows of a prefix beyond OFFSET + LIMIT. They cover a day of one-second windows, and take milliseconds.
+const SPARE_ROWS: u64 = 128 << 10;
+/// The same for a subquery that holds the prefixes of all its series at once.
+const GATHERED_SPARE_ROWS: u64 = 1 << 10;
+/// A prefix takes at most this fraction of the windows that a fill may have, because its rows are copied.
+const PREFIX_SHARE: u64 = 8;
+
+/// The part of each series that a subquery produces in place of a fill that is too large.
+#[derive(Debug, Clone, Copy)]
+pub struct Prefix {
+    pub rows: u64,
+    /// The number of windows of the whole fill.
+    pub windows: u64,
+}
+
+/// Bounds the subqueries of `plan` at every depth. A fill of more than `windows_max` windows is refused.
+pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
+    let (wanted, is_raw, has_one_source) =
+        (plan.rows_wanted(), plan.calls.is_empty(), plan.sources.len() == 1);
+    for source in &mut plan.sources {
+        let PlannedSource::Subquery(read) = source else { continue };
+        let inner = &mut read.plan;
+        if wanted < u64::MAX && can_bound(inner) {
+            if is_raw && read.filter.is_none() {
+                bound(inner, wanted);
+            } else if has_one_source
+                && let Some(windows) = filled_windows(inner).filter(|windows| *windows > windows_max)
+            {
+                let spare = if inner.is_gathered() { GATHERED_SPARE_ROWS } else { SPARE_ROWS };
+                let rows = wanted.saturating_add(spare).min(windows_max.div_ceil(PREFIX_SHARE));
+                bound(inner, rows);
+                read.prefix = Some(Prefix { rows, windows });
+            }
+        }
+        push_down_limit(inner, windows_max);
+    }
+}
+
+/// Lets a subquery stop after `rows` rows of each series of the outer query.
+fn bound(plan: &mut Plan, rows: u64) {
+    if plan.is_gathered() && !plan.calls.is_empty() {
+        plan.gathered_rows_max = rows;
+    } else if plan.limit == 0 || rows < plan.limit {
+        plan.limit = rows;
+    }
+}
+
+/// Returns whether [`bound`] leaves the first rows of every series as they are.
+fn can_bound(plan: &Plan) -> bool {
+    // Gathered rows are paged anew whenever the inner tags change, and are sorted if they come out of order.
+    let is_paged = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
+    if plan.is_gathered() && (is_paged || plan.reads_subquery()) {
+        return false;
+    }
+    plan.calls.iter().all(|call| match &call.node {
+        // A LIMIT restricts their input; see `RowCap`.
+        CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => false,
+        // Its empty windows shift the rows of later series; see `Ending`.
+        CallNode::Reduce { function: Reduce::Percentile(_), .. } => plan.calls.len() == 1,
+        CallNode::HoltWinters { .. } => !plan.is_gathered(),
+        CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
+    })
+}
+
+/// Returns the number of windows in each series, if the plan is certain to produce every window of its range.
+fn filled_windows(plan: &Plan) -> Option<u64> {
+    if plan.limit > 0 {
+        return None;
+    }
+    if plan.calls.is_empty() {
+        let [PlannedSource::Subquery(read)] = plan.sources.as_slice() else { return None };
+        return filled_windows(&read.plan);
+    }
+    let windows = &plan.windows;
+    let every = windows.interval?.every.unsigned_abs();
+    let is_bounded = MIN_TIME < windows.start && windows.start <= windows.end && windows.end < MAX_TIME;
+    let is_filled = is_bounded && plan.calls.iter().all(|call| fills_range(&call.node, false));
+    windows.end.abs_diff(windows.start).checked_div(every).filter(|_| is_filled)?.checked_add(1)
+}
+
+/// Returns whether a call fills its whole range. The argument of a transformation omits null windows.
+fn fills_range(node: &CallNode, is_argument: bool) -> bool {
+    match node {
+        CallNode::Reduce { fill: Some(fill), .. } => {
+            !is_argument || matches!(fill, Fill::Integer(_) | Fill::Number(_))
+        }
+        CallNode::Transform { from: CallInput::Call(inner), .. } => fills_range(&inner.node, true),
+        _ => false,
+    }
+}
