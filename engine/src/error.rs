@@ -46,7 +46,7 @@ impl Error {
         match self {
             Self::Io { operation, errno, .. } => match &**operation {
                 "write" | "sync" => true,
-                "read" | "open" | "length" | "list" | "free bytes" | "remove" | "remove folder" => {
+                "read" | "open" | "length" | "list" | "free bytes" | "remove" | "remove directory" => {
                     *errno == libc::EROFS
                 }
                 // A missing file, or running out of descriptors or memory, does not indicate a disk failure.

@@ -1,5 +1,5 @@
-//! Changes to a folder that stays as it is: they stand in another one, which is looked at first. So a program can do with the data of a
-//! stopped server what its next start would do.
+//! A copy-on-write overlay over a read-only directory. Changes go to a second directory, which is searched
+//! first. Tools use it to run startup recovery on a stopped server's data without modifying that data.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use super::DirEntry;
 use super::uring::{absent_is_fine, list_folder};
 
-/// Paths are those below the folder.
+/// All paths are relative to the root.
 pub(super) struct Aside {
-    /// The folder that stays as it is.
+    /// The base directory, which is never modified.
     root: PathBuf,
     changes: PathBuf,
-    /// What was removed or renamed, and is not to be seen in the root any more.
+    /// Removed or renamed paths, which must be hidden in the base directory.
     gone: RefCell<HashSet<PathBuf>>,
 }
 
@@ -24,12 +24,12 @@ impl Aside {
         Self { root: root.to_owned(), changes, gone: RefCell::default() }
     }
 
-    /// Where changes go.
+    /// Returns the directory that holds the changes.
     pub fn folder(&self) -> &Path {
         &self.changes
     }
 
-    /// Where a file stands.
+    /// Returns the real location of `path`.
     pub fn find(&self, path: &Path) -> PathBuf {
         let changed = self.changes.join(path);
         if self.is_gone(path) || changed.exists() { changed } else { self.root.join(path) }
@@ -40,7 +40,7 @@ impl Aside {
         !gone.is_empty() && path.ancestors().any(|path| gone.contains(path))
     }
 
-    /// Where a file may be changed: what it has comes along.
+    /// Copies the file into the overlay if necessary, and returns its writable location.
     pub fn bring(&self, path: &Path) -> io::Result<PathBuf> {
         let (from, to) = (self.find(path), self.changes.join(path));
         if let Some(folder) = to.parent() {
@@ -100,9 +100,10 @@ mod tests {
     #[test]
     fn a_folder_is_changed_to_the_eye_and_stays_as_it_was() {
         let (root, changes) =
-            (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+            (tempfile::tempdir().expect("create temp dir"), tempfile::tempdir().expect("create temp dir"));
         for (path, text) in [("a/1", "one"), ("a/2", "two"), ("a/3", "three"), ("b/1", "x")] {
-            std::fs::create_dir_all(root.path().join(path).parent().expect("a folder")).expect("made");
+            std::fs::create_dir_all(root.path().join(path).parent().expect("path has a parent"))
+                .expect("create directory");
             std::fs::write(root.path().join(path), text).expect("written");
         }
         let disk = PlainDisk::new(root.path()).with_changes_in(changes.path());
@@ -118,17 +119,21 @@ mod tests {
             disk.remove_file("a/1").await.expect("removed");
             disk.rename("a/2", "a/4").await.expect("renamed");
             disk.remove_dir("b").await.expect("removed");
-            disk.create_dir_all("b").await.expect("made");
+            disk.create_dir_all("b").await.expect("create directory");
             let file = disk.open("a/3", OpenMode::Write).await.expect("opened");
             let mut buffer = AlignedBuffer::new();
             buffer.extend_from_slice(&[b'z'; BLOCK_BYTES]);
             file.write_at(BLOCK_BYTES as u64, buffer).await.expect("written");
             assert_eq!((names("a").await.as_str(), names("b").await.as_str()), ("3 4", ""));
-            assert_eq!(read("a/3").await.as_deref(), Some("three"), "what it had came along");
+            assert_eq!(
+                read("a/3").await.as_deref(),
+                Some("three"),
+                "existing contents were copied to the overlay"
+            );
             assert_eq!(read("a/4").await.as_deref(), Some("two"));
             assert_eq!((read("a/1").await, read("a/2").await, read("b/1").await), (None, None, None));
         });
-        let kept = |path| std::fs::read_to_string(root.path().join(path)).expect("it is there");
+        let kept = |path| std::fs::read_to_string(root.path().join(path)).expect("base file exists");
         assert_eq!([kept("a/1"), kept("a/2"), kept("a/3"), kept("b/1")], ["one", "two", "three", "x"]);
     }
 }

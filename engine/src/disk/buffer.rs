@@ -1,4 +1,4 @@
-//! Bytes on their way to a disk, in memory that the kernel can write from without another copy.
+//! Write buffers that the kernel can use for direct I/O without another copy.
 
 use std::rc::Rc;
 
@@ -10,7 +10,7 @@ use super::BLOCK_BYTES;
 /// Bytes aligned for direct I/O. Its length is a multiple of [`BLOCK_BYTES`] whenever it is written.
 #[derive(Default)]
 pub struct AlignedBuffer {
-    /// None as long as there was no byte. Invariant: its first `len` bytes were written.
+    /// `None` until the first allocation. Invariant: the first `len` bytes are initialized.
     memory: Option<DmaBuffer>,
     len: usize,
 }
@@ -20,7 +20,7 @@ impl AlignedBuffer {
         Self::default()
     }
 
-    /// An empty one that takes so many bytes without growing.
+    /// Creates an empty buffer that can hold `bytes` without reallocating.
     pub fn with_room(bytes: usize) -> Self {
         let mut buffer = Self::new();
         buffer.grow_to(bytes);
@@ -35,7 +35,6 @@ impl AlignedBuffer {
         self.len == 0
     }
 
-    /// Bytes there is room for.
     fn room(&self) -> usize {
         self.memory.as_ref().map_or(0, DmaBuffer::len)
     }
@@ -45,18 +44,18 @@ impl AlignedBuffer {
             return;
         }
         self.grow_to(self.len + bytes.len());
-        let memory = self.memory.as_mut().expect("BUG: grown");
-        // SAFETY: there is room behind the first `len` bytes, and what is borrowed lies elsewhere.
+        let memory = self.memory.as_mut().expect("BUG: buffer was just allocated");
+        // SAFETY: the capacity covers `len + bytes.len()`, and `bytes` cannot overlap this buffer.
         unsafe { memory.as_mut_ptr().add(self.len).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
         self.len += bytes.len();
     }
 
-    /// Grows with zeros, or cuts.
+    /// Extends the buffer with zeros, or truncates it.
     pub fn resize(&mut self, len: usize) {
         if len > self.len {
             self.grow_to(len);
-            let memory = self.memory.as_mut().expect("BUG: grown");
-            // SAFETY: there is room for `len` bytes.
+            let memory = self.memory.as_mut().expect("BUG: buffer was just allocated");
+            // SAFETY: the capacity is at least `len`.
             unsafe { memory.as_mut_ptr().add(self.len).write_bytes(0, len - self.len) };
         }
         self.len = len;
@@ -73,7 +72,7 @@ impl AlignedBuffer {
 
     pub fn as_slice(&self) -> &[u8] {
         match &self.memory {
-            // SAFETY: the first `len` bytes were written.
+            // SAFETY: the first `len` bytes are initialized.
             Some(memory) => unsafe { std::slice::from_raw_parts(memory.as_ptr(), self.len) },
             None => &[],
         }
@@ -81,7 +80,7 @@ impl AlignedBuffer {
 
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         match &mut self.memory {
-            // SAFETY: as above, and `self` is borrowed mutably.
+            // SAFETY: the first `len` bytes are initialized, and `self` is borrowed mutably.
             Some(memory) => unsafe { std::slice::from_raw_parts_mut(memory.as_mut_ptr(), self.len) },
             None => &mut [],
         }
@@ -91,20 +90,21 @@ impl AlignedBuffer {
         if bytes > self.room() {
             let room = bytes.max(2 * self.room()).next_multiple_of(BLOCK_BYTES);
             let mut memory = allocate_dma_buffer_global(room);
-            // SAFETY: the new memory has room for all that was written, and is nobody else's.
+            // SAFETY: the new allocation is larger than `len` and is not aliased.
             unsafe { memory.as_mut_ptr().copy_from_nonoverlapping(self.as_slice().as_ptr(), self.len) };
             self.memory = Some(memory);
         }
     }
 
-    /// The memory, cut to the length, to be shared with a write; none when there is no byte.
+    /// Converts the buffer into memory that a write can share, trimmed to its length. Returns `None` if it is
+    /// empty.
     pub(super) fn share(self) -> Option<Rc<DmaBuffer>> {
         let mut memory = self.memory.filter(|_| self.len > 0)?;
         memory.trim_to_size(self.len);
         Some(Rc::new(memory))
     }
 
-    /// What was shared, all of it written; an empty one when a write that was given up still has it.
+    /// Reclaims fully initialized shared memory. Returns an empty buffer if a canceled write still holds it.
     pub(super) fn take_back(shared: Rc<DmaBuffer>) -> Self {
         let memory = Rc::into_inner(shared);
         Self { len: memory.as_ref().map_or(0, DmaBuffer::len), memory }
@@ -148,10 +148,10 @@ mod tests {
         let mut buffer = AlignedBuffer::with_room(10 * BLOCK_BYTES);
         buffer.extend_from_slice(b"some bytes");
         buffer.pad();
-        let shared = buffer.share().expect("there are bytes");
+        let shared = buffer.share().expect("buffer is not empty");
         assert_eq!(shared.len(), BLOCK_BYTES);
         let held = Rc::clone(&shared);
-        assert!(AlignedBuffer::take_back(shared).is_empty(), "somebody still writes it");
+        assert!(AlignedBuffer::take_back(shared).is_empty(), "a write still holds the memory");
         let buffer = AlignedBuffer::take_back(held);
         assert_eq!((buffer.len(), &buffer.as_slice()[..10]), (BLOCK_BYTES, &b"some bytes"[..]));
         assert!(AlignedBuffer::new().share().is_none());

@@ -1,5 +1,5 @@
-//! A folder through ordinary calls, which hold up their thread: for programs that do one thing after the other, outside of any
-//! executor. A server's cores have [`uring`](super::uring).
+//! A [`Disk`] that uses blocking system calls, for sequential tools that run without an executor. The server
+//! uses [`uring`](super::uring).
 
 use std::fs::{self, File};
 use std::io;
@@ -15,7 +15,7 @@ use crate::error::Result;
 #[derive(Clone)]
 pub struct PlainDisk {
     root: Rc<Path>,
-    /// The root stays as it is: what changes stands elsewhere.
+    /// If set, the root is never modified and all changes go to the overlay.
     aside: Option<Rc<Aside>>,
 }
 
@@ -29,18 +29,19 @@ fn told<T>(operation: &'static str, path: &Path, answer: io::Result<T>) -> Resul
 }
 
 impl PlainDisk {
-    /// The folder must exist.
+    /// Creates a disk rooted at an existing directory.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         let root: PathBuf = root.into();
         Self { root: root.into(), aside: None }
     }
 
-    /// The same folder, which stays as it is from now on: whatever changes it changes `folder`, and is seen all the same.
+    /// Returns a copy-on-write view of the same root. Changes are stored in `dir` and are visible through the
+    /// view.
     pub fn with_changes_in(&self, folder: impl Into<PathBuf>) -> Self {
         Self { root: Rc::clone(&self.root), aside: Some(Rc::new(Aside::new(&self.root, folder.into()))) }
     }
 
-    /// Where a file stands.
+    /// Returns the real location of `path`.
     fn path(&self, path: &str) -> PathBuf {
         match &self.aside {
             None => self.root.join(path),
@@ -94,15 +95,15 @@ impl Disk for PlainDisk {
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         if let Some(aside) = &self.aside {
-            return told("create folder", path.as_ref(), aside.create_folder(path.as_ref()));
+            return told("create directory", path.as_ref(), aside.create_folder(path.as_ref()));
         }
         let path = self.path(path);
-        told("create folder", &path, create_root(&path))
+        told("create directory", &path, create_root(&path))
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
         if self.aside.is_some() {
-            // Changes that stand aside need not outlast a power cut.
+            // Overlay changes do not need to be durable.
             return Ok(());
         }
         let path = self.path(path);
@@ -163,11 +164,12 @@ mod tests {
 
     #[test]
     fn a_file_is_written_and_read_without_an_executor() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("create temp dir");
         let disk = PlainDisk::new(folder.path());
         block_on(async {
-            disk.create_dir_all("a/b").await.expect("made");
-            let mut writer = TsmWriter::create(&disk, "a/b/1.tsm", Temperature::Hot).await.expect("begun");
+            disk.create_dir_all("a/b").await.expect("create directory");
+            let mut writer =
+                TsmWriter::create(&disk, "a/b/1.tsm", Temperature::Hot).await.expect("create writer");
             writer.begin_series(b"m").expect("in order");
             let field = writer.field(b"v", FieldType::Integer);
             let column = Column { data: ColumnData::Integer(vec![7, 8]), present: None };

@@ -1,19 +1,20 @@
-//! Removes a directory of the engine without touching anything else that is in it.
+//! Removes a directory that the engine created, without touching other files in it.
 
 use super::Disk;
 use crate::error::{Error, Result};
 
-/// What became of a directory.
+/// The outcome of removing a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Removed {
     Entirely,
-    /// The directory stays, because it holds entries that the engine did not create.
+    /// The directory remains because it contains entries that the engine did not create.
     ExceptForeignFiles,
 }
 
-/// Removes the files of `directory` whose names pass `is_own`, and then the directory if nothing else is in it.
+/// Removes the files in `directory` whose names match `is_own`, and then the directory if it is empty.
 ///
-/// After an error the call can be repeated. It fails with `ENOTEMPTY` while the file system keeps a removed file.
+/// The call can be retried after an error. It fails with `ENOTEMPTY` while the file system retains a removed
+/// file that is still open.
 pub async fn remove_own_files<D: Disk>(
     disk: &D,
     directory: &str,
@@ -32,7 +33,7 @@ pub async fn remove_own_files<D: Disk>(
     }
     match disk.remove_dir(directory).await {
         Ok(()) => Ok(Removed::Entirely),
-        // A link that an operator put in its place.
+        // An operator replaced the directory with a symbolic link.
         Err(Error::Io { errno: libc::ENOTDIR, .. }) => Ok(Removed::ExceptForeignFiles),
         Err(error) => Err(error),
     }
@@ -43,7 +44,7 @@ fn is_removed_but_open(name: &str) -> bool {
     name.starts_with(".nfs") || name.starts_with(".fuse_hidden")
 }
 
-/// Turns a failed removal into success. For callers that leave the file to a later attempt or to the next startup.
+/// Turns a failed removal into success, for callers that leave the file to a retry or to the next startup.
 pub fn ignore_failed_removal(result: Result<()>) -> Result<()> {
     result.or_else(|error| if error.is_failed_removal() { Ok(()) } else { Err(error) })
 }

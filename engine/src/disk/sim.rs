@@ -1,14 +1,15 @@
-//! The simulated disk: in memory, driven by a seed, the same on every run and under every executor.
+//! An in-memory simulated disk. Its behavior depends only on a seed, not on the run or the executor.
 //!
-//! It is meaner than most disks, within the promises of [`super`]:
-//! 1. Bytes written without a sync live in a volatile cache. A power cut ([`SimDisk::crash`]) keeps any subset of
-//!    their 4 KiB blocks, a block torn at 512 B, and any length between the durable and the last one.
-//! 2. Changes of a folder without `sync_dir` are kept up to a random one, folder by folder; a rename is atomic.
-//! 3. After a failed sync the unsynced bytes are still read back, yet never become durable: what Linux does.
-//! 4. A write whose future has not answered may be there, in part, or not at all.
+//! It is more hostile than most real disks, within the guarantees of [`super`]:
+//! 1. Unsynced data is held in a volatile cache. A power failure ([`SimDisk::crash`]) preserves any subset of
+//!    its 4 KiB blocks, may tear a block at 512-byte boundaries, and leaves any file length between the
+//!    durable and the current one.
+//! 2. Each directory retains a random prefix of its changes since the last `sync_dir`. Renames are atomic.
+//! 3. As on Linux, unsynced data is still readable after a failed sync but never becomes durable.
+//! 4. A write that has not returned may be applied completely, partially or not at all.
 //!
-//! Faults: flipped bits, cut files, no room, EIO at the n-th write, sync or read, slowness, a pause, and a stop at the
-//! n-th change, so that a test can cut the power at every one of them.
+//! Tests can inject bit flips, truncation, a full disk, EIO on the n-th write, sync or read, delays and
+//! pauses. They can also stop the disk at the n-th change, to simulate a power failure at every step.
 
 mod state;
 #[cfg(test)]
@@ -24,26 +25,26 @@ use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use state::{Entry, NameChange, Node, Random, State, Verdict, apply_names, normal, parent_of};
 
-/// How a simulated disk behaves from its first moment.
+/// The initial settings of a simulated disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SimOptions {
     pub seed: u64,
-    /// An operation answers after up to this many polls, as the seed decides; 0 answers at once.
+    /// An operation completes after a random number of polls up to this limit. 0 means immediately.
     pub polls_max: u32,
-    /// Room of the disk; none is endless.
+    /// `None` means unlimited.
     pub capacity_bytes: Option<u64>,
 }
 
-/// What an operation on a stopped disk does.
+/// How operations behave on a stopped disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stopped {
-    /// Answers EIO.
+    /// Operations return EIO.
     Fails,
-    /// Never answers.
+    /// Operations never complete.
     Hangs,
 }
 
-/// A clone is another handle of the same disk.
+/// A simulated disk. Clones are handles to the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Rc<RefCell<State>>,
@@ -58,7 +59,7 @@ pub struct SimFile {
 }
 
 impl SimDisk {
-    /// An empty disk that answers at once.
+    /// Creates an empty disk whose operations complete immediately.
     pub fn new(seed: u64) -> Self {
         Self::with_options(SimOptions { seed, ..SimOptions::default() })
     }
@@ -93,7 +94,7 @@ impl SimDisk {
         Self { state: Rc::new(RefCell::new(state)) }
     }
 
-    /// Writes, syncs, creations, renames, removals and truncations so far.
+    /// Returns the number of writes, syncs, creations, renames, removals and truncations so far.
     pub fn changes(&self) -> u64 {
         self.state.borrow().changes
     }
@@ -102,7 +103,7 @@ impl SimDisk {
         self.state.borrow().writes
     }
 
-    /// Returns the bytes of all writes so far.
+    /// Returns the total number of bytes written.
     pub fn written_bytes(&self) -> u64 {
         self.state.borrow().written_bytes
     }
@@ -117,7 +118,7 @@ impl SimDisk {
         self.state.borrow_mut().fails_removals = fails;
     }
 
-    /// Syncs of files and folders so far.
+    /// Returns the number of file and directory syncs so far.
     pub fn syncs(&self) -> u64 {
         self.state.borrow().syncs
     }
@@ -126,47 +127,47 @@ impl SimDisk {
         self.state.borrow().reads
     }
 
-    /// Stops the disk at change number `change` (counted as in [`SimDisk::changes`], the first is 0). That change may
-    /// take effect in part, but is not answered.
+    /// Stops the disk at the given zero-based change, counted as in [`SimDisk::changes`]. That change may
+    /// partially take effect, but never reports success.
     pub fn stop_at_change(&self, change: u64, stopped: Stopped) {
         self.state.borrow_mut().stop_at_change = Some((change, stopped));
     }
 
-    /// Answers once the disk has stopped: raced against work on a disk that hangs.
+    /// Waits until the disk has stopped. Race this against work on a disk that hangs.
     pub async fn stopped(&self) {
         self.wait_while(|state| state.stopped.is_none()).await;
     }
 
-    /// The write that is `after` writes away (0 is the next) fails with EIO.
+    /// Makes one write fail with EIO, after `after` more writes (0 fails the next one).
     pub fn fail_write(&self, after: u64) {
         let mut state = self.state.borrow_mut();
         state.fail_write_at = Some(state.writes + after);
     }
 
-    /// The sync, of a file or a folder, that is `after` syncs away (0 is the next) fails with EIO.
+    /// Makes one file or directory sync fail with EIO, after `after` more syncs (0 fails the next one).
     pub fn fail_sync(&self, after: u64) {
         let mut state = self.state.borrow_mut();
         state.fail_sync_at = Some(state.syncs + after);
     }
 
-    /// The read that is `after` reads away (0 is the next) fails with EIO.
+    /// Makes one read fail with EIO, after `after` more reads (0 fails the next one).
     pub fn fail_read(&self, after: u64) {
         self.fail_reads(after, 1);
     }
 
-    /// So many reads fail with EIO, from the one on that is `after` reads away.
+    /// Makes `count` consecutive reads fail with EIO, after `after` more reads.
     pub fn fail_reads(&self, after: u64, count: u64) {
         let mut state = self.state.borrow_mut();
         let first = state.reads + after;
         state.fail_reads_at = first..first + count;
     }
 
-    /// Operations answer after up to `polls_max` polls from now on.
+    /// Delays each later operation by up to `polls_max` polls.
     pub fn slow(&self, polls_max: u32) {
         self.state.borrow_mut().options.polls_max = polls_max;
     }
 
-    /// No operation answers until [`SimDisk::resume`].
+    /// Blocks operations until [`SimDisk::resume`] is called.
     pub fn pause(&self) {
         self.state.borrow_mut().is_paused = true;
     }
@@ -177,24 +178,24 @@ impl SimDisk {
         state.wake();
     }
 
-    /// None is endless.
+    /// Sets the capacity. `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.borrow_mut().options.capacity_bytes = bytes;
     }
 
-    /// Bytes taken by the files that have a name.
+    /// Returns the space used by files that have not been removed.
     pub fn used_bytes(&self) -> u64 {
         self.state.borrow().used_bytes()
     }
 
-    /// The disk as after a power cut now. This one answers nothing any more.
+    /// Simulates a power failure. Stops this disk and returns the disk that a restart would see.
     pub fn crash(&self) -> SimDisk {
         let seed = self.state.borrow_mut().random.next();
         self.crash_with_seed(seed)
     }
 
-    /// The disk as after a kill of the process: the kernel keeps what was written, durable or not. This one answers
-    /// nothing any more.
+    /// Simulates killing the process. Stops this disk and returns one with all written data, including data
+    /// that is not yet durable.
     pub fn kill(&self) -> SimDisk {
         let mut state = self.state.borrow_mut();
         if state.stopped.is_none() {
@@ -211,12 +212,13 @@ impl SimDisk {
         next
     }
 
-    /// Whether a fault asked for has struck.
+    /// Returns whether an injected fault has occurred.
     pub fn has_failed(&self) -> bool {
         self.state.borrow().has_failed
     }
 
-    /// As [`SimDisk::crash`], with the subset of unsynced changes that `seed` picks: one state, many images.
+    /// Like [`SimDisk::crash`], but `seed` selects the unsynced changes that survive. Call it repeatedly to
+    /// get several crash images of one state.
     pub fn crash_with_seed(&self, seed: u64) -> SimDisk {
         let mut state = self.state.borrow_mut();
         if state.stopped.is_none() {
@@ -229,7 +231,7 @@ impl SimDisk {
         Self::from_names(options, names)
     }
 
-    /// Every file with its bytes as reads see them.
+    /// Returns the path and readable contents of every file.
     pub fn files(&self) -> Vec<(String, Vec<u8>)> {
         let state = self.state.borrow();
         let mut files = Vec::new();
@@ -241,7 +243,7 @@ impl SimDisk {
         files
     }
 
-    /// Replaces a file's bytes, durably and without counting as a change; creates it when missing.
+    /// Creates or replaces a file durably. This does not count as a change.
     pub fn put_file(&self, path: &str, bytes: Vec<u8>) {
         let path = normal(path);
         let node = Node { durable: bytes.clone(), bytes, ..Node::default() };
@@ -257,7 +259,7 @@ impl SimDisk {
         state.durable_names.insert(path, entry);
     }
 
-    /// Flips bits of a byte at rest.
+    /// Flips the bits of `mask` in one stored byte.
     pub fn flip(&self, path: &str, offset: usize, mask: u8) {
         self.damage(path, |node| {
             for bytes in [&mut node.bytes, &mut node.durable] {
@@ -268,7 +270,7 @@ impl SimDisk {
         });
     }
 
-    /// Cuts a file at rest.
+    /// Truncates a stored file, to simulate corruption.
     pub fn cut(&self, path: &str, length: usize) {
         self.damage(path, |node| {
             node.bytes.truncate(length);
@@ -281,7 +283,7 @@ impl SimDisk {
         let state = self.state.borrow();
         match state.names.get(&normal(path)) {
             Some(Entry::File(node)) => change(&mut node.borrow_mut()),
-            _ => panic!("BUG: the test damages {path}, which is no file"),
+            _ => panic!("BUG: cannot corrupt {path}: not a file"),
         }
     }
 
@@ -297,7 +299,7 @@ impl SimDisk {
         .await;
     }
 
-    /// The time an operation takes: polls as the seed decides, and the pause.
+    /// Simulates latency: yields a random number of times, then waits while the disk is paused.
     async fn delay(&self) {
         let mut polls = {
             let mut state = self.state.borrow_mut();
@@ -318,7 +320,7 @@ impl SimDisk {
         self.wait_while(|state| state.is_paused && state.stopped.is_none()).await;
     }
 
-    /// The answer of a disk that has stopped; `Ok` while it runs.
+    /// Returns `Ok` while the disk is running. Otherwise fails or hangs, according to the stop mode.
     async fn while_running(&self, operation: &'static str, path: &str) -> Result<()> {
         let stopped = self.state.borrow().stopped;
         match stopped {
@@ -328,7 +330,8 @@ impl SimDisk {
         }
     }
 
-    /// Waits, then answers for an operation that took effect, unless the disk stopped meanwhile.
+    /// Completes an operation that has taken effect: waits, then returns its result unless the disk has
+    /// stopped.
     async fn answer(&self, verdict: Verdict, operation: &'static str, path: &str) -> Result<()> {
         if verdict == Verdict::IsTheLast {
             self.state.borrow_mut().stop();
@@ -391,7 +394,9 @@ impl Disk for SimDisk {
         let found = self.state.borrow().names.get(&from).cloned();
         let entry = match found {
             Some(Entry::File(node)) => Entry::File(node),
-            Some(Entry::Dir) => return Err(Error::Invalid(format!("BUG: {from} is a folder: not renamed"))),
+            Some(Entry::Dir) => {
+                return Err(Error::Invalid(format!("BUG: cannot rename {from}: it is a directory")));
+            }
             None => return Err(io_error("rename", &from, libc::ENOENT)),
         };
         if !self.state.borrow().is_dir(parent_of(&to)) {
@@ -420,24 +425,24 @@ impl Disk for SimDisk {
     async fn remove_dir(&self, path: &str) -> Result<()> {
         let path = normal(path);
         if !self.state.borrow().is_dir(&path) {
-            return self.while_running("remove folder", &path).await;
+            return self.while_running("remove directory", &path).await;
         }
         if self.state.borrow().names.keys().any(|name| parent_of(name) == path) {
-            return Err(io_error("remove folder", &path, libc::ENOTEMPTY));
+            return Err(io_error("remove directory", &path, libc::ENOTEMPTY));
         }
-        self.change_names("remove folder", &path, vec![(path.clone(), None)]).await
+        self.change_names("remove directory", &path, vec![(path.clone(), None)]).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         let path = normal(path);
-        self.while_running("create folder", &path).await?;
+        self.while_running("create directory", &path).await?;
         let mut ends: Vec<usize> = path.match_indices('/').map(|(at, _)| at).collect();
         ends.push(path.len());
         for end in ends {
             let part = &path[..end];
             if !self.state.borrow().is_dir(part) {
                 let change = vec![(part.to_owned(), Some(Entry::Dir))];
-                self.change_names("create folder", part, change).await?;
+                self.change_names("create directory", part, change).await?;
             }
             self.sync_dir(parent_of(part)).await?;
         }
@@ -446,16 +451,16 @@ impl Disk for SimDisk {
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
         let path = normal(path);
-        self.while_running("sync folder", &path).await?;
+        self.while_running("sync directory", &path).await?;
         if !self.state.borrow().is_dir(&path) {
-            return Err(io_error("sync folder", &path, libc::ENOENT));
+            return Err(io_error("sync directory", &path, libc::ENOENT));
         }
         let verdict = {
             let mut state = self.state.borrow_mut();
             state.count_sync()
         };
         let pending = self.state.borrow().pending_names.len();
-        self.answer(verdict, "sync folder", &path).await?;
+        self.answer(verdict, "sync directory", &path).await?;
         self.state.borrow_mut().sync_names(&path, pending);
         Ok(())
     }
@@ -493,7 +498,7 @@ impl Disk for SimDisk {
 }
 
 impl SimFile {
-    /// Puts bytes into the volatile cache, growing the file.
+    /// Writes to the volatile cache, extending the file if necessary.
     fn cache_write(&self, offset: usize, bytes: &[u8]) {
         let mut node = self.node.borrow_mut();
         let end = offset + bytes.len();
@@ -532,7 +537,7 @@ impl DiskFile for SimFile {
             (verdict, state.free_bytes() >= grown as u64)
         };
         let part = match (room, verdict) {
-            // A full or failing disk may have taken a part.
+            // A full or failing disk may apply part of the write.
             (false, _) | (_, Verdict::Fails) => {
                 let blocks = (bytes.len() / BLOCK_BYTES) as u64;
                 let fitting = self.disk.state.borrow().free_bytes() / BLOCK_BYTES as u64;
@@ -558,7 +563,7 @@ impl DiskFile for SimFile {
         if verdict == Verdict::Fails {
             self.node.borrow_mut().forget_dirty(&mut self.disk.state.borrow_mut().random);
         }
-        // Only what was written before the sync began is promised.
+        // A sync covers only the data written before it started.
         let blocks: Vec<usize> = self.node.borrow().dirty.iter().copied().collect();
         self.disk.answer(verdict, "sync", &self.path).await?;
         let mut node = self.node.borrow_mut();

@@ -1,16 +1,17 @@
-//! The real disk: files through glommio's io_uring rings, past the page cache where the file system allows it.
+//! The production disk. It uses glommio's io_uring rings and bypasses the page cache where possible.
 //!
-//! 1. Reads and writes are direct (O_DIRECT); a read of any range is widened to whole blocks and cut back. A file
-//!    system that refuses O_DIRECT gets buffered files, with the same promises.
-//! 2. [`OpenMode::WriteDurable`] is O_DSYNC: one round trip, never slower than write and fdatasync here.
-//! 3. Names (open aside) have no operation in glommio's rings, and a folder needs `fsync`, which glommio does not
-//!    offer either (its `fdatasync` may skip what changed in a folder): these calls go to the executor's blocking
-//!    thread, so that the core never waits for them.
-//! 4. glommio's polled ring stays off, see [`UringDisk::settle_polling`].
-//! 5. What makes a write durable is done by a thread of the kernel, on the processor the write came from. A core that
-//!    works on meanwhile has to let it run: [`is_writing`].
-//! 6. glommio panics if a file is removed while it is opened for direct I/O ([`open_file`]), and if a blocking call
-//!    outlives the executor ([`finish_blocking_calls`]).
+//! 1. Reads and writes use O_DIRECT. An unaligned read is widened to whole blocks and then trimmed. If the
+//!    file system rejects O_DIRECT, files are buffered, with the same guarantees.
+//! 2. [`OpenMode::WriteDurable`] uses O_DSYNC. It takes one round trip, and was never measured to be slower
+//!    than a write followed by fdatasync.
+//! 3. glommio's rings have no namespace operations other than open. They also lack `fsync`, which directories
+//!    need because `fdatasync` may skip their changes. These calls run on the executor's blocking thread so
+//!    that they never block the core.
+//! 4. glommio's polled ring is disabled; see [`UringDisk::disable_polling`].
+//! 5. Durable writes are completed by a kernel thread on the CPU that issued them. A busy core must yield the
+//!    CPU to that thread; see [`is_writing`].
+//! 6. glommio panics if a file is removed while it is being opened for direct I/O ([`open_file`]), or if a
+//!    blocking call outlives the executor ([`finish_blocking_calls`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -29,16 +30,17 @@ use hashbrown::HashSet;
 use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 
-/// Longest single read: bounds the buffer of one operation, and is far beyond where a longer one would be faster.
+/// The largest single read. It bounds the buffer of one operation; larger reads would not be faster.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// Folders remembered as settled; there are more only where shards have come and gone, and all are forgotten then.
+/// The capacity of the cache of directories with polling disabled. It fills only after many shards have been
+/// created and dropped, and is then cleared.
 const SETTLED_MAX: usize = 16 * 1024;
 
-/// Memory taken for a read before its first byte is there: the file may be shorter than somebody thinks.
+/// The most memory that a read allocates up front, because the file may be shorter than the caller expects.
 const ALLOCATED_AT_ONCE_MAX: usize = 16 * 1024 * 1024;
 
-/// How long a file may be written by somebody else when it is opened for writing, and how often that is looked at.
+/// How long opening a file for writing waits for a previous writer's lock, and how often it retries.
 const FORMER_WRITES_MAX: Duration = Duration::from_secs(30);
 const FORMER_WRITES_RETRY: Duration = Duration::from_millis(1);
 
@@ -51,26 +53,28 @@ thread_local! {
 
 /// Waits for the executor's blocking calls to end. Calls that start later never run or return.
 ///
-/// This must be the last step of an executor, because its blocking thread panics when it cannot deliver a result.
+/// This must be the executor's last step, because its blocking thread panics if it cannot deliver a result.
 pub async fn finish_blocking_calls() {
     IS_STOPPING.set(true);
-    // There is one blocking thread, and it works in order.
+    // There is a single blocking thread, which runs calls in order.
     glommio::executor().spawn_blocking(|| ()).await;
 }
 
-/// Returns at once, or never after [`finish_blocking_calls`]. Precedes every use of the blocking thread.
+/// Never returns once [`finish_blocking_calls`] has been called. Await this before each use of the blocking
+/// thread.
 async fn unless_stopping() {
     if IS_STOPPING.get() {
         std::future::pending().await
     }
 }
 
-/// Whether writes or syncs of this thread's files are under way, which kernel threads of this processor may have to end.
+/// Returns whether this thread has writes or syncs in flight. Kernel threads may need this CPU to complete
+/// them.
 pub fn is_writing() -> bool {
     WRITES.get() > 0
 }
 
-/// A write or sync under way.
+/// Counts a write or sync as in flight until dropped.
 struct Writing;
 
 impl Writing {
@@ -86,14 +90,14 @@ impl Drop for Writing {
     }
 }
 
-/// A folder of the real file system. Usable only inside a glommio executor.
+/// A disk rooted at a directory of the real file system. Usable only inside a glommio executor.
 #[derive(Clone)]
 pub struct UringDisk {
     root: Rc<Path>,
     settled: Rc<RefCell<Settled>>,
 }
 
-/// Where the polled ring is known to be off: devices by number, and folders on them.
+/// The device numbers and directories for which the polled ring is known to be disabled.
 #[derive(Default)]
 struct Settled {
     devices: BTreeSet<u64>,
@@ -120,11 +124,11 @@ impl Handle {
     }
 }
 
-/// What is to be written.
+/// The data for one write.
 enum Bytes<'a> {
-    /// From where it stands.
+    /// Written in place.
     Shared(Rc<DmaBuffer>),
-    /// Through a copy.
+    /// Copied before it is written.
     Borrowed(&'a [u8]),
 }
 
@@ -138,7 +142,7 @@ impl Bytes<'_> {
 }
 
 impl UringDisk {
-    /// The folder must exist.
+    /// Creates a disk rooted at an existing directory.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         let root: PathBuf = root.into();
         Self { root: root.into(), settled: Rc::default() }
@@ -151,12 +155,12 @@ impl UringDisk {
         }
     }
 
-    /// Makes sure that glommio does not poll the device of `folder` for completions.
+    /// Ensures that glommio does not poll the device of `dir` for completions.
     ///
-    /// glommio decides once per device, by a read of the first file it opens there. It takes the end of an empty file
-    /// for success, and then every read of a device that cannot be polled fails. Where polling works, the core spins
-    /// while an operation is in flight. So the first file it meets is one it cannot read: open for writing only, and
-    /// without a name.
+    /// glommio decides once per device, by reading the first file that it opens there. It mistakes EOF on an
+    /// empty file for success, after which every read fails on a device that cannot be polled. Where polling
+    /// does work, the core spins while an operation is in flight. To prevent both, this first opens an
+    /// unnamed, write-only file, which glommio cannot read.
     async fn settle_polling(&self, folder: &Path) -> Result<()> {
         if self.settled.borrow().folders.contains(folder) {
             return Ok(());
@@ -183,17 +187,17 @@ impl UringDisk {
         if let Ok(file) = nameless {
             return file.close().await.map_err(|error| glommio_error("close", folder, &error));
         }
-        // A file system without nameless files, or without direct ones.
+        // The file system does not support O_TMPFILE or O_DIRECT.
         let path = folder.join(format!("probe-{}-{}.tmp", std::process::id(), glommio::executor().id()));
         if let Ok(handle) = open_file(OpenOptions::new().write(true).create(true), &path).await {
             UringFile { handle, path: path.clone() }.close().await?;
-            // An empty file that stays behind is no reason to fail the open.
+            // A leftover empty file is harmless, so do not fail the open.
             let _ = self.names("remove", &path, |path| std::fs::remove_file(path)).await;
         }
         Ok(())
     }
 
-    /// Runs system calls on names where they cannot stall the core.
+    /// Runs file system calls on the blocking thread, so that they cannot stall the core.
     async fn names<T: Send + 'static>(
         &self,
         operation: &'static str,
@@ -246,16 +250,17 @@ impl Disk for UringDisk {
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
         let calls = |path: &Path| absent_is_fine(std::fs::remove_dir(path));
-        self.names("remove folder", &self.path(path), calls).await
+        self.names("remove directory", &self.path(path), calls).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
         let root = self.root.to_path_buf();
-        self.names("create folder", &self.path(path), move |path| create_and_sync_folders(path, &root)).await
+        self.names("create directory", &self.path(path), move |path| create_and_sync_folders(path, &root))
+            .await
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
-        self.names("sync folder", &self.path(path), sync_folder).await
+        self.names("sync directory", &self.path(path), sync_folder).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
@@ -268,7 +273,7 @@ impl Disk for UringDisk {
 }
 
 impl UringFile {
-    /// Reads whole blocks; fewer bytes only at the end of the file, or when the kernel answers short.
+    /// Reads whole blocks. Returns fewer bytes only at the end of the file or on a short read.
     async fn read_blocks(&self, offset: u64, length: usize) -> Result<glommio::io::ReadResult> {
         let answer = match &self.handle {
             Handle::Direct(file) => file.read_at_aligned(offset, length).await,
@@ -277,7 +282,7 @@ impl UringFile {
         answer.map_err(|error| self.error("read", &error))
     }
 
-    /// Writes what it can of `bytes`, whole blocks, and tells how many.
+    /// Issues one write of whole blocks, and returns the number of bytes written.
     async fn write_part(&self, offset: u64, bytes: Bytes<'_>) -> Result<usize> {
         let _writing = Writing::begin();
         let answer = match (&self.handle, bytes) {
@@ -329,7 +334,8 @@ impl DiskFile for UringFile {
                 _ => Bytes::Borrowed(&memory.as_bytes()[written..]),
             };
             let count = self.write_part(offset + written as u64, rest).await?;
-            // A short write ends on a block, so that the rest stays aligned; none at all would loop for ever.
+            // Round a short write down to a block so that the rest stays aligned. Zero progress would loop
+            // forever.
             let whole = count - count % BLOCK_BYTES;
             if whole == 0 {
                 return Err(disk_error("write", &self.path, libc::EIO));
@@ -349,8 +355,8 @@ impl DiskFile for UringFile {
     }
 
     async fn length(&self) -> Result<u64> {
-        // glommio's `file_size` looks up the path that the file was opened by, which may name another file by now.
-        // SAFETY: the descriptor is open as long as the handle. Reads and writes do not use the file position.
+        // glommio's `file_size` looks up the original path, which may now refer to another file.
+        // SAFETY: the handle keeps the descriptor open. Reads and writes do not use the file position.
         let end = unsafe { libc::lseek(self.handle.descriptor(), 0, libc::SEEK_END) };
         u64::try_from(end).map_err(|_| {
             disk_error("length", &self.path, io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
@@ -376,10 +382,11 @@ impl DiskFile for UringFile {
     }
 }
 
-/// Opens a file for direct I/O where that is possible, and buffered otherwise.
+/// Opens a file for direct I/O if possible, and for buffered I/O otherwise.
 ///
-/// After a direct open glommio calls `statfs` on the path, and panics if the file was removed in between. So the file is
-/// opened buffered first, and then again through its descriptor, whose path is valid as long as it is open.
+/// After a direct open, glommio calls `statfs` on the path and panics if the file was removed in between. To
+/// avoid this, the file is first opened buffered and then reopened through its descriptor, whose path stays
+/// valid while it is open.
 async fn open_file(options: &OpenOptions, path: &Path) -> Result<Handle> {
     let buffered = options.buffered_open(path).await.map_err(|error| glommio_error("open", path, &error))?;
     let Ok(direct) = options.dma_open(descriptor_path(&buffered).await).await else {
@@ -396,8 +403,8 @@ async fn descriptor_path(file: &BufferedFile) -> PathBuf {
 
 /// Returns this process's directory in `/proc`. A core's first call resolves it on the blocking thread.
 ///
-/// Before Linux 5.12, io_uring's workers cannot resolve `/proc/self` themselves. The process id is no substitute, because
-/// `/proc` may belong to another PID namespace.
+/// Before Linux 5.12, io_uring's workers cannot resolve `/proc/self` themselves. The process id is no
+/// substitute, because `/proc` may belong to another PID namespace.
 async fn proc_directory() -> PathBuf {
     if let Some(directory) = PROC_DIRECTORY.with_borrow(Clone::clone) {
         return directory;
@@ -409,10 +416,11 @@ async fn proc_directory() -> PathBuf {
     directory
 }
 
-/// Waits until no write of another open file reaches this one any more.
+/// Waits until no write through another descriptor can still reach this file.
 ///
-/// Writes of a process that was killed go on after its end, and a start may be quick enough to write in the same place:
-/// the older bytes would come last. The lock goes with what is open, which a write under way keeps open.
+/// A killed process's writes can complete after it exits. After a quick restart, they could overwrite newer
+/// data. The lock prevents this because it belongs to the open file description, which an in-flight write
+/// keeps alive.
 async fn wait_for_former_writes(handle: &Handle, path: &Path) -> Result<()> {
     let descriptor = handle.descriptor();
     let begun = Instant::now();
@@ -428,8 +436,11 @@ async fn wait_for_former_writes(handle: &Handle, path: &Path) -> Result<()> {
 }
 
 fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>) -> Error {
-    // After an open, glommio looks the path up again. If that fails, only the kind of the error survives.
-    let is_missing = matches!(error, GlommioError::EnhancedIoError { source, .. } if source.kind() == io::ErrorKind::NotFound);
+    // glommio looks up the path again after an open. If that fails, it preserves only the error kind.
+    let is_missing = matches!(
+        error,
+        GlommioError::EnhancedIoError { source, .. } if source.kind() == io::ErrorKind::NotFound
+    );
     let fallback = if is_missing { libc::ENOENT } else { libc::EIO };
     disk_error(operation, path, error.raw_os_error().unwrap_or(fallback))
 }
@@ -448,12 +459,13 @@ pub(super) fn absent_is_fine(answer: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Makes the names in a folder durable.
+/// Makes a directory's entries durable.
 pub fn sync_folder(path: &Path) -> io::Result<()> {
     std::fs::File::open(path)?.sync_all()
 }
 
-/// Creates what is missing below `root` from the top down; each folder's name is synced before the next.
+/// Creates the missing directories below `root` from the top down, syncing each entry before creating the
+/// next.
 fn create_and_sync_folders(path: &Path, root: &Path) -> io::Result<()> {
     if path == root {
         return Ok(());
@@ -461,13 +473,13 @@ fn create_and_sync_folders(path: &Path, root: &Path) -> io::Result<()> {
     let parent = path.parent().ok_or(io::ErrorKind::NotFound)?;
     create_and_sync_folders(parent, root)?;
     match std::fs::create_dir(path) {
-        // Also where another core just made it: the name may not be durable yet.
+        // Sync even if the directory exists, because another core may have just created it.
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists || !path.is_dir() => Err(error),
         _ => sync_folder(parent),
     }
 }
 
-/// Creates a folder with its parents, for the composition root: durable, whoever made them.
+/// Creates a root directory and its parents during startup. Syncs its entry even if it already exists.
 pub fn create_root(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     if !path.is_dir() {
@@ -480,7 +492,7 @@ pub fn create_root(path: &Path) -> io::Result<()> {
         }
     }
     match path.parent().map_or(Ok(()), sync_folder) {
-        // Whoever made it for this user had more rights.
+        // A more privileged user created the directory, and this user cannot open its parent.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
@@ -494,7 +506,7 @@ pub(super) fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
     };
     for entry in folder {
         let entry = entry?;
-        // A file removed meanwhile is no entry; a name that is not text is none of ours.
+        // Skip files that were removed concurrently, and non-UTF-8 names, which the engine never creates.
         let Ok(metadata) = entry.metadata() else { continue };
         let Ok(name) = entry.file_name().into_string() else { continue };
         let is_dir = metadata.is_dir();
@@ -505,12 +517,12 @@ pub(super) fn list_folder(path: &Path) -> io::Result<Vec<DirEntry>> {
     Ok(entries)
 }
 
-/// Bytes that an ordinary user may still write on the file system of `path`.
+/// Returns the space available to an unprivileged user on the file system of `path`.
 pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: `statvfs` is plain old data; all zeros is a value of it.
+    // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.
     let mut answer: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path ends in NUL and the answer lives through the call.
+    // SAFETY: the path is NUL-terminated, and `stats` outlives the call.
     if unsafe { libc::statvfs(path.as_ptr(), &mut answer) } != 0 {
         return Err(io::Error::last_os_error());
     }
@@ -524,7 +536,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Runs a test on a real ring in a fresh folder of `parent`.
+    /// Runs a test on a real ring in a new subdirectory of `parent`.
     fn on_disk_in<F: Future<Output = ()>>(parent: &Path, test: impl FnOnce(UringDisk) -> F) {
         let folder = tempfile::tempdir_in(parent).unwrap();
         let executor = LocalExecutorBuilder::new(Placement::Unbound).make().unwrap();
@@ -656,7 +668,8 @@ pub(crate) mod tests {
             for round in 0..200 {
                 std::fs::write(disk.path("f"), b"x").unwrap();
                 let mut opening = std::pin::pin!(disk.open("f", OpenMode::Read));
-                // An open takes several trips through the ring: remove the file after each number of them.
+                // An open takes several trips through the ring. Remove the file at a different step in each
+                // round.
                 let mut polls = 0;
                 let opened = std::future::poll_fn(|context| {
                     if polls == round % 8 {
@@ -720,9 +733,10 @@ pub(crate) mod tests {
                 other => panic!("{:?}", other.err()),
             }
             let renamed = disk.rename("nothing", "x").await;
-            assert!(
-                matches!(renamed, Err(Error::Io { operation, errno: libc::ENOENT, .. }) if operation == "rename")
-            );
+            assert!(matches!(
+                renamed,
+                Err(Error::Io { operation, errno: libc::ENOENT, .. }) if operation == "rename"
+            ));
             assert!(disk.sync_dir("nowhere").await.is_err());
         });
     }

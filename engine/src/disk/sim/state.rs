@@ -1,4 +1,5 @@
-//! What a simulated disk holds: bytes and names as they are read, what of them is durable, and what a power cut leaves.
+//! The state of a simulated disk: its visible and durable contents, and the effect of a power failure on
+//! them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,20 +10,21 @@ use std::task::Waker;
 use super::{SimOptions, Stopped};
 use crate::disk::BLOCK_BYTES;
 
-/// Unit of a torn block.
+/// The granularity at which a block can be torn.
 const SECTOR_BYTES: usize = 512;
 
 #[derive(Default)]
 pub(super) struct Node {
-    /// What reads see.
+    /// The contents visible to reads.
     pub(super) bytes: Vec<u8>,
-    /// What a power cut leaves for sure.
+    /// The contents guaranteed to survive a power failure.
     pub(super) durable: Vec<u8>,
-    /// Blocks that differ and may still become durable.
+    /// Unsynced blocks that may still become durable.
     pub(super) dirty: BTreeSet<usize>,
-    /// The length differs and may still become durable.
+    /// Whether the length is unsynced and may still become durable.
     pub(super) length_is_dirty: bool,
-    /// Handles that were not closed. A dropped handle still counts, since a real one closes some time later.
+    /// The number of unclosed handles. A dropped handle still counts, because a real one closes
+    /// asynchronously.
     pub(super) handles: usize,
 }
 
@@ -32,7 +34,7 @@ pub(super) enum Entry {
     File(Rc<RefCell<Node>>),
 }
 
-/// One atomic change of names: each path gets the entry, or loses it.
+/// An atomic namespace change. Each path is set to the entry, or removed if the entry is `None`.
 pub(super) type NameChange = Vec<(String, Option<Entry>)>;
 
 pub(super) struct State {
@@ -40,9 +42,9 @@ pub(super) struct State {
     pub(super) random: Random,
     pub(super) names: BTreeMap<String, Entry>,
     pub(super) durable_names: BTreeMap<String, Entry>,
-    /// Changes of names no `sync_dir` has made durable, oldest first.
+    /// Namespace changes that `sync_dir` has not yet made durable, oldest first.
     pub(super) pending_names: Vec<NameChange>,
-    /// Writes, syncs and changes of names so far.
+    /// The number of writes, syncs and namespace changes so far.
     pub(super) changes: u64,
     pub(super) writes: u64,
     pub(super) written_bytes: u64,
@@ -54,19 +56,19 @@ pub(super) struct State {
     pub(super) stopped: Option<Stopped>,
     pub(super) fail_write_at: Option<u64>,
     pub(super) fail_sync_at: Option<u64>,
-    /// By number of the read.
+    /// The indexes of the reads that fail.
     pub(super) fail_reads_at: Range<u64>,
     pub(super) has_failed: bool,
     pub(super) is_paused: bool,
     pub(super) wakers: Vec<Waker>,
 }
 
-/// What the fault plan says about one operation.
+/// The outcome that the fault plan assigns to an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Proceeds,
     Fails,
-    /// The operation may take effect, but the disk stops before it answers.
+    /// The operation may take effect, but the disk stops before it completes.
     IsTheLast,
 }
 
@@ -92,7 +94,7 @@ impl Node {
         }
     }
 
-    /// A failed sync: some blocks made it, the rest never will, though reads still show them.
+    /// Simulates a failed sync. Some dirty blocks become durable. The rest never will, but remain readable.
     pub(super) fn forget_dirty(&mut self, random: &mut Random) {
         for block in std::mem::take(&mut self.dirty) {
             if random.below(2) == 0 {
@@ -200,7 +202,7 @@ impl State {
         if self.fail_reads_at.contains(&read) { Verdict::Fails } else { Verdict::Proceeds }
     }
 
-    /// Makes the first `pending` changes durable that touch the folder.
+    /// Makes durable those of the first `pending` changes that affect `dir`.
     pub(super) fn sync_names(&mut self, folder: &str, pending: usize) {
         let mut kept = Vec::new();
         for (position, change) in std::mem::take(&mut self.pending_names).into_iter().enumerate() {
@@ -214,7 +216,7 @@ impl State {
     }
 
     pub(super) fn names_after_crash(&self, random: &mut Random) -> BTreeMap<String, Entry> {
-        // How many of its unsynced changes each folder keeps.
+        // The number of unsynced changes that survive in each directory.
         let mut changes_by_folder: BTreeMap<&str, u64> = BTreeMap::new();
         for change in &self.pending_names {
             let folders: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();
@@ -238,7 +240,7 @@ impl State {
             }
         }
         let mut after: BTreeMap<String, Entry> = BTreeMap::new();
-        // Parents sort before what they hold; a name without its folder is gone.
+        // Parents sort before their children. An entry is lost if its parent directory is.
         for (path, entry) in names {
             let parent = parent_of(&path);
             if !parent.is_empty() && !matches!(after.get(parent), Some(Entry::Dir)) {
@@ -277,7 +279,7 @@ pub(super) fn parent_of(path: &str) -> &str {
     path.rfind('/').map_or("", |at| &path[..at])
 }
 
-/// SplitMix64: small, seeded, good enough to choose faults.
+/// A SplitMix64 generator, used to choose faults.
 pub(super) struct Random(pub(super) u64);
 
 impl Random {

@@ -77,7 +77,7 @@ fn a_stopped_disk_answers_nothing_and_the_same_seed_gives_the_same_image() {
         let work = async {
             disk.create_dir_all("d").await.unwrap();
             let file = disk.open("d/f", OpenMode::WriteDurable).await.unwrap();
-            assert!(file.write_at(0, block(1)).await.is_err(), "change 3 is not answered");
+            assert!(file.write_at(0, block(1)).await.is_err(), "change 3 must not succeed");
             assert!(disk.list("d").await.is_err());
         };
         block_on(or(work, disk.stopped()));
@@ -119,7 +119,7 @@ fn a_rename_is_atomic_and_only_empty_directories_can_be_removed() {
     });
     let disk = disk.crash();
     block_on(async {
-        assert!(disk.remove_dir("d").await.is_err(), "it is not empty");
+        assert!(disk.remove_dir("d").await.is_err(), "the directory is not empty");
         for (path, _) in disk.files() {
             disk.remove_file(&path).await.unwrap();
         }
