@@ -1,17 +1,17 @@
-//! One record: header, body, zeros up to the next block.
+//! The record format: a header, a body, and zero padding to the next block boundary.
 //!
 //!      0  u32  magic 0x524a_4d54 ("TMJR")
 //!      4  u32  crc32c of bytes 8..48
 //!      8  u32  crc32c of the stored body
 //!     12  u32  length of the stored body
 //!     16  u32  length of the body
-//!     20  u32  flags: 1 the stored body is an lz4 block, 2 a mark without meaning for the reader
+//!     20  u32  flags: 1 = the stored body is an LZ4 block, 2 = marker record (skipped by replay)
 //!     24  u64  sequence
 //!     32  u64  epoch of its segment
 //!     40  u64  highest sequence known durable when it was written
 //!     48  ...  stored body
 //!
-//! Header and body have their own checksums, so that a record whose body is torn still tells where it ends.
+//! The header and body have separate checksums, so the end of a record is known even if its body is torn.
 
 use std::ops::Range;
 
@@ -22,23 +22,23 @@ use crate::error::{Error, Result};
 
 pub const RECORD_HEADER_BYTES: usize = 48;
 
-/// Longest body. Far beyond the largest accepted request, and what replay may have to hold at once.
+/// The largest body, which replay must be able to hold in memory. Far above the largest accepted request.
 pub const RECORD_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Below this ratio the reader's and writer's CPU costs more than the disk's bandwidth.
+/// Below this compression ratio, the CPU cost outweighs the saved disk bandwidth.
 pub(super) const RATIO_MIN: f64 = 1.3;
 
-/// Bodies below this fill one or two blocks anyway.
+/// Smaller bodies are not compressed, because they occupy only one or two blocks anyway.
 const COMPRESSED_BYTES_MIN: usize = 2 * BLOCK_BYTES;
 
-/// After a body that did not pay, so many are not tried.
+/// The number of bodies stored uncompressed after one that compressed poorly.
 const UNTRIED_BODIES: u32 = 255;
 
 const MAGIC: u32 = 0x524a_4d54;
 const FLAG_LZ4: u32 = 1;
 const FLAG_MARK: u32 = 2;
 
-/// A record being filled: the body is written in place, behind room for the header.
+/// A record under construction. The body is written in place, after space reserved for the header.
 pub struct Record {
     buffer: AlignedBuffer,
 }
@@ -54,7 +54,7 @@ impl Record {
         Self::with_room(0)
     }
 
-    /// An empty record that takes a body of so many bytes without growing.
+    /// Creates an empty record that can hold `body_bytes` without reallocating.
     pub fn with_room(body_bytes: usize) -> Self {
         let mut buffer = AlignedBuffer::with_room(RECORD_HEADER_BYTES + body_bytes);
         buffer.resize(RECORD_HEADER_BYTES);
@@ -78,14 +78,14 @@ impl Record {
     }
 }
 
-/// A record whose length on disk is known; the place is not yet.
+/// An encoded record. Its size on disk is known, but it has no position yet.
 pub(super) struct Packed {
     buffer: AlignedBuffer,
     raw_len: u32,
     flags: u32,
 }
 
-/// Where a record stands.
+/// A record's position in the journal, and the highest durable sequence when it is written.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
     pub sequence: u64,
@@ -93,7 +93,7 @@ pub(super) struct Place {
     pub durable: u64,
 }
 
-/// Compresses bodies while that pays.
+/// Encodes records, compressing their bodies while the ratio is good enough.
 pub(super) struct Packer {
     compression: Compression,
     untried: u32,
@@ -139,7 +139,7 @@ impl Packer {
 }
 
 impl Packed {
-    /// A record only for its place: it proves that all before it is durable.
+    /// Creates an empty marker record, whose presence proves that all earlier records are durable.
     pub(super) fn mark() -> Self {
         Self { buffer: Record::new().buffer, raw_len: 0, flags: FLAG_MARK }
     }
@@ -148,12 +148,12 @@ impl Packed {
         self.flags & FLAG_MARK != 0
     }
 
-    /// Bytes it takes on disk.
+    /// Returns the record's size on disk.
     pub(super) fn padded_len(&self) -> usize {
         self.buffer.len().next_multiple_of(BLOCK_BYTES)
     }
 
-    /// Fills the header in: the whole record as it is written.
+    /// Fills in the header and padding, and returns the bytes to write.
     pub(super) fn seal(mut self, place: Place) -> AlignedBuffer {
         let stored = &self.buffer.as_slice()[RECORD_HEADER_BYTES..];
         let (stored_len, body_crc) = (stored.len() as u32, checksum::of(stored));
@@ -174,7 +174,7 @@ impl Packed {
     }
 }
 
-/// A header whose checksum is right and whose epoch is its segment's.
+/// A record header with a valid checksum and its segment's epoch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header {
     pub sequence: u64,
@@ -186,7 +186,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// The header at `at`; none when there is no sound one of this epoch.
+    /// Parses the header at offset `at`. Returns `None` if it is invalid or belongs to another epoch.
     pub(super) fn read(bytes: &[u8], at: usize, epoch: u64) -> Option<Self> {
         let header = bytes.get(at..at.checked_add(RECORD_HEADER_BYTES)?)?;
         if u32_at(header, 0) != MAGIC || u64_at(header, 32) != epoch {
@@ -212,13 +212,13 @@ impl Header {
         self.flags & FLAG_MARK != 0
     }
 
-    /// Bytes the whole record takes.
+    /// Returns the whole record's size on disk.
     pub(super) fn padded_len(&self) -> usize {
         (RECORD_HEADER_BYTES + self.stored_len as usize).next_multiple_of(BLOCK_BYTES)
     }
 
-    /// Where the body behind this header, at `at`, stands; a compressed one is put into `body` instead. Says what is
-    /// wrong with it otherwise.
+    /// Verifies the body of the record at offset `at`, and returns its range in `bytes`. If the body is
+    /// compressed, decompresses it into `body` and returns `None`. The error describes the corruption.
     pub(super) fn read_body(
         &self,
         bytes: &[u8],
@@ -227,9 +227,9 @@ impl Header {
     ) -> Result<Option<Range<usize>>, &'static str> {
         let start = at + RECORD_HEADER_BYTES;
         let range = start..start + self.stored_len as usize;
-        let stored = bytes.get(range.clone()).ok_or("record reaches past the end")?;
+        let stored = bytes.get(range.clone()).ok_or("record extends past the end of the file")?;
         if !checksum::is(stored, self.body_crc) {
-            return Err("checksum of a record's body");
+            return Err("record body checksum mismatch");
         }
         if self.flags & FLAG_LZ4 == 0 {
             return Ok(Some(range));
@@ -238,11 +238,11 @@ impl Header {
         body.resize(self.raw_len as usize, 0);
         match lz4_flex::block::decompress_into(stored, body) {
             Ok(length) if length == self.raw_len as usize => Ok(None),
-            _ => Err("compressed body of a record"),
+            _ => Err("failed to decompress record body"),
         }
     }
 
-    /// Whether the body is whole, without decoding it.
+    /// Returns whether the body is complete and matches its checksum, without decompressing it.
     pub(super) fn body_is_sound(&self, bytes: &[u8], at: usize) -> bool {
         let start = at + RECORD_HEADER_BYTES;
         let stored = bytes.get(start..start + self.stored_len as usize);
@@ -250,7 +250,7 @@ impl Header {
     }
 }
 
-/// Whether the bytes at `at` look like the beginning of a record of this epoch, sound or with one damage in its header.
+/// Returns whether a record of this epoch appears to start at `at`, even if one header field is corrupt.
 pub(super) fn looks_begun(bytes: &[u8], at: usize, epoch: u64) -> bool {
     let Some(header) = bytes.get(at..at.saturating_add(RECORD_HEADER_BYTES)) else {
         return false;

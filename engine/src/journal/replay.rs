@@ -1,12 +1,14 @@
-//! Reading a journal back, in order, and the rule for a torn tail against damage.
+//! Replays a journal in order, and distinguishes a torn tail from corruption.
 //!
-//! A record that is not sound, or out of sequence, is a hole. What follows decides:
-//! 1. A later sound record says that the missing sequence was durable: damage. It is reported with file and offset,
-//!    the segment is kept aside when it is released, and reading goes on behind the hole.
-//! 2. A later segment's name says that its first sequence was reached: damage, the same.
-//! 3. Nothing follows: a torn tail, never acknowledged as far as anyone can tell. It is cut, which means that the next
-//!    record goes into a new segment and takes its sequence; the torn bytes are never looked at again.
-//! 4. Bytes the disk cannot read are damage wherever they are.
+//! An invalid or out-of-sequence record is a hole, which is classified as follows:
+//! 1. If a later valid record shows that the missing sequence was durable, the hole is corruption. Replay
+//!    reports the file and offset, and continues after the hole. The segment is quarantined when it is
+//!    released.
+//! 2. If a later segment's name shows that the journal got past the missing sequence, the hole is also
+//!    corruption.
+//! 3. If nothing follows, the hole is a torn tail, and there is no evidence that it was acknowledged. The
+//!    next record reuses its sequence in a new segment, and the torn bytes are ignored from then on.
+//! 4. Unreadable bytes are always corruption.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -21,27 +23,27 @@ use super::{FIRST_SEQUENCE, JournalOptions};
 use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 
-/// Bytes of one read where the disk could not read a whole segment: an unreadable sector costs this much at most.
+/// The read size used after reading a whole segment fails. It bounds the data lost to one bad sector.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// Segments read while the records of one are applied. A segment is read in about ten steps, each of which waits for the end of
-/// the record that is applied meanwhile, and one may have no more records than that.
+/// The number of segments prefetched while the current one is applied. Loading a segment takes about ten
+/// steps and advances one step per applied record, and a segment may not have more records than that.
 const SEGMENTS_AHEAD: usize = 2;
 
-/// Damages listed one by one; more are only counted.
+/// The most corruptions reported individually. Further ones are only counted.
 const DAMAGES_MAX: usize = 1024;
 
-/// Bytes that should be records and are not.
+/// A corrupt region of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
     pub file: String,
     pub offset: u64,
-    /// Sequences of the records lost; empty when only bytes are known to be bad.
+    /// The sequences of the lost records. Empty if no record is known to be lost.
     pub sequences: Range<u64>,
     pub what: String,
 }
 
-/// How far a replay is.
+/// The progress of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     pub bytes_read: u64,
@@ -49,19 +51,19 @@ pub struct Progress {
     pub records: u64,
 }
 
-/// What a replay found beside records.
+/// A summary of a replay, including any corruption that it found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplayReport {
     pub damages: Vec<Damage>,
-    /// Damages beyond those listed.
+    /// The number of corruptions omitted from `corruptions`.
     pub damages_unlisted: u64,
-    /// File and offset of a record cut at the very end: an unacknowledged write at the moment of a crash.
+    /// The file and offset of a torn final record, left by a crash during an unacknowledged write.
     pub torn: Option<(String, u64)>,
     pub records: u64,
     pub segments: usize,
 }
 
-/// One record's body.
+/// A record returned by replay.
 #[derive(Debug)]
 pub struct Replayed<'a> {
     pub sequence: u64,
@@ -69,7 +71,7 @@ pub struct Replayed<'a> {
     pub body: &'a [u8],
 }
 
-/// A journal being read. Changes nothing on disk until [`Replay::finish`].
+/// A journal reader. It modifies nothing on disk until [`Replay::finish`].
 pub struct Replay<D: Disk> {
     disk: D,
     folder: String,
@@ -81,20 +83,20 @@ pub struct Replay<D: Disk> {
     superseded: Vec<Segment>,
     spares: Vec<u64>,
     epoch_max: u64,
-    /// The segment being read, and how far.
+    /// The index of the segment being read.
     position: usize,
     loaded: Option<Loaded>,
-    /// The segments behind it, being read while records are applied: neither the disk nor the core waits for the other.
+    /// The following segments, which load while records are applied so that I/O overlaps with CPU work.
     ahead: VecDeque<Ahead>,
     expected: u64,
-    /// The last segment can take more records, from this offset.
+    /// The offset at which appends can resume in the last segment, if they can.
     continued_at: Option<u64>,
     body: Vec<u8>,
     bytes_read: u64,
     report: ReplayReport,
 }
 
-/// The segment in memory.
+/// A segment that has been read into memory.
 struct Loaded {
     bytes: Vec<u8>,
     unreadable: Vec<Range<usize>>,
@@ -102,7 +104,7 @@ struct Loaded {
     records: u64,
 }
 
-/// A segment on its way into memory; goes on whenever it is polled, which is once per record.
+/// A segment being prefetched. It makes progress when polled, which happens once per record.
 enum Ahead {
     Loading(Pin<Box<dyn Future<Output = Result<Loaded>>>>),
     Done(Result<Loaded>),
@@ -119,7 +121,8 @@ impl Ahead {
 }
 
 enum Step {
-    /// A record whose body is in the segment, here; in `Replay::body` when it had to be decompressed.
+    /// A record. `stored` is its body's range in the segment, or `None` if it was decompressed into
+    /// `Replay::body`.
     Record {
         sequence: u64,
         is_mark: bool,
@@ -129,7 +132,7 @@ enum Step {
 }
 
 impl<D: Disk> Replay<D> {
-    /// Lists the folder. One that does not exist is an empty journal.
+    /// Lists the journal's files. A missing directory is treated as an empty journal.
     pub async fn open(disk: D, folder: &str, options: JournalOptions) -> Result<Self> {
         let mut replay = Self {
             disk,
@@ -192,7 +195,7 @@ impl<D: Disk> Replay<D> {
         Ok(())
     }
 
-    /// Has only the segments read that hold these sequences. To be called before [`Replay::next`].
+    /// Restricts replay to the segments that contain `sequences`. Must be called before [`Replay::next`].
     pub fn keep_only(&mut self, sequences: RangeInclusive<u64>) {
         let begun_by = |sequence: u64| self.segments.partition_point(|segment| segment.id.first <= sequence);
         let (first, last) = (begun_by(*sequences.start()).saturating_sub(1), begun_by(*sequences.end()));
@@ -203,7 +206,7 @@ impl<D: Disk> Replay<D> {
         }
     }
 
-    /// The journal will be written with other options than it is read with.
+    /// Sets the options for the journal that [`Replay::finish`] returns.
     pub fn with_options(mut self, options: JournalOptions) -> Self {
         self.options = options;
         if !options.is_preallocated {
@@ -214,7 +217,7 @@ impl<D: Disk> Replay<D> {
         self
     }
 
-    /// The next record; none at the end.
+    /// Returns the next record, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Replayed<'_>>> {
         loop {
             let Some(segment) = self.segments.get(self.position).copied() else {
@@ -240,7 +243,7 @@ impl<D: Disk> Replay<D> {
         }
     }
 
-    /// The segment at the position, once it is there. The next ones are read beside it.
+    /// Waits for the current segment to load, and prefetches the following ones concurrently.
     async fn load(&mut self) -> Result<Loaded> {
         let begun = self.position + self.ahead.len();
         for segment in self.segments.iter().take(self.position + 1 + SEGMENTS_AHEAD).skip(begun) {
@@ -258,13 +261,13 @@ impl<D: Disk> Replay<D> {
         })
         .await;
         if loaded.is_err() {
-            // Whoever asks once more is given this segment, not the next.
+            // A retry must load this segment again, not the next one.
             self.ahead.clear();
         }
         loaded
     }
 
-    /// Lets the reading of the next segments go on without waiting for it.
+    /// Advances the prefetches without waiting for them.
     async fn read_ahead(&mut self) {
         poll_fn(|context| {
             self.ahead.iter_mut().for_each(|ahead| ahead.go_on(context));
@@ -281,22 +284,25 @@ impl<D: Disk> Replay<D> {
         }
     }
 
-    /// What was found so far; all of it once [`Replay::next`] answered none.
+    /// Returns the report so far. It is complete once [`Replay::next`] has returned `None`.
     pub fn report(&self) -> &ReplayReport {
         &self.report
     }
 
-    /// The journal that goes on behind the last record. Reads what is left, without handing it out. Sequences up to
-    /// `known` (0 when nothing is known) were given before, whatever is left of them: they are not given again.
+    /// Skips any remaining records and opens the journal for appending.
+    ///
+    /// `highest_used` is the highest sequence known to have been assigned, or 0 if unknown. Sequences up to
+    /// it are never reused, even if their records are lost.
     pub async fn finish(mut self, known: u64) -> Result<(Journal<D>, ReplayReport)> {
         while self.next().await?.is_some() {}
         if self.expected <= known {
             let lost = self.expected..known + 1;
             self.expected = lost.end;
-            // In an empty folder nothing is left to be damaged, and the first name will carry the number on.
+            // An empty directory has no segment to report as corrupt. The first segment's name will record
+            // the sequence.
             if !self.segments.is_empty() {
                 self.position -= 1;
-                self.damaged(0, lost, "records at the end are missing that were there before");
+                self.damaged(0, lost, "previously written records are missing from the end of the journal");
                 self.continued_at = None;
             }
         }
@@ -319,7 +325,7 @@ impl<D: Disk> Replay<D> {
         Ok((journal, self.report))
     }
 
-    /// Sequences from here on belong to the next segment.
+    /// Returns the first sequence of the next segment.
     fn sequence_end(&self) -> u64 {
         self.segments.get(self.position + 1).map_or(u64::MAX, |next| next.id.first)
     }
@@ -334,7 +340,7 @@ impl<D: Disk> Replay<D> {
             if self.expected >= sequence_end {
                 return Step::End;
             }
-            let mut what = "no record where one should be";
+            let mut what = "expected record not found";
             if let Some(header) = Header::read(&loaded.bytes, loaded.at, epoch)
                 && header.sequence == self.expected
             {
@@ -369,20 +375,21 @@ impl<D: Disk> Replay<D> {
         if !is_last {
             if self.expected < sequence_end {
                 let lost = self.expected..sequence_end;
-                self.damaged(at, lost, "records missing at the end of a full segment");
+                self.damaged(at, lost, "records are missing from the end of a sealed segment");
                 self.expected = sequence_end;
             }
         } else if unreadable_blocks > 0 {
-            // Their sequences are left out, so that the bytes count again should they become readable.
+            // Skip their sequences, so that the records are valid again if they become readable.
             let lost = self.expected..self.expected + unreadable_blocks.max(1) as u64;
             self.expected = lost.end;
-            self.damaged(at, lost, "the disk cannot read the bytes");
+            self.damaged(at, lost, "failed to read the data from disk");
         } else if segment.is_snapshot && records == 0 {
             let lost = self.expected..self.expected + 1;
             self.expected = lost.end;
-            self.damaged(at, lost, "no record in a snapshot");
+            self.damaged(at, lost, "snapshot contains no records");
         } else {
-            // A segment that grows has nothing of a former life behind its records, and is written in whole blocks.
+            // A growing segment is never recycled and is written in whole blocks, so any trailing data is a
+            // torn write.
             let is_strange = !self.options.is_preallocated
                 && (!bytes.len().is_multiple_of(BLOCK_BYTES)
                     || bytes.get(at..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)));
@@ -416,7 +423,7 @@ impl<D: Disk> Replay<D> {
     }
 }
 
-/// Reads a whole segment; once more in pieces where the disk could not.
+/// Reads a whole segment. After an I/O error, retries in smaller chunks.
 async fn load<D: Disk>(disk: D, path: String) -> Result<Loaded> {
     let file = disk.open(&path, OpenMode::Read).await?;
     let length = file.length().await? as usize;
@@ -426,13 +433,13 @@ async fn load<D: Disk>(disk: D, path: String) -> Result<Loaded> {
         Err(Error::Io { .. }) => read_in_pieces(&file, length, &mut unreadable).await?,
         Err(error) => return Err(error),
     };
-    // The last write of a process that was killed can be read, durable or not. Its records count from now on.
+    // A killed process's last write may be readable but not durable. Sync it before relying on its records.
     file.sync().await?;
     file.close().await?;
     Ok(Loaded { bytes, unreadable, at: 0, records: 0 })
 }
 
-/// Reads up to `length`, with zeros for what the disk cannot read.
+/// Reads up to `length` bytes. Unreadable chunks are zero-filled and added to `unreadable`.
 async fn read_in_pieces<F: DiskFile>(
     file: &F,
     length: usize,
@@ -456,7 +463,7 @@ async fn read_in_pieces<F: DiskFile>(
 }
 
 impl Loaded {
-    /// A sound record that proves `expected` was durable, at or behind the current offset.
+    /// Finds a valid record, at or after the current offset, that proves that `expected` was durable.
     fn find_behind_hole(&self, epoch: u64, expected: u64, sequence_end: u64) -> Option<(usize, Header)> {
         let mut at = self.at;
         while at + RECORD_HEADER_BYTES <= self.bytes.len() {
@@ -469,7 +476,7 @@ impl Loaded {
             if proves && header.body_is_sound(&self.bytes, at) {
                 return Some((at, header));
             }
-            // A sound header tells where its body ends: nothing inside a body is taken for a record.
+            // Skip the whole body, so that its contents are never mistaken for a record.
             at += header.padded_len();
         }
         None

@@ -1,10 +1,11 @@
-//! The files of a journal's folder: their names, and how one comes to be.
+//! Naming, creation and removal of the files in a journal's directory.
 //!
-//! - `<epoch>-<first sequence>.seg`, both as 16 hex digits: a segment. The epoch is unique in the folder and rises from
-//!   segment to segment; each record repeats it, so the old contents of a recycled file are never taken for records.
-//! - `<epoch>-<first sequence>.snap`: a segment that replaces all before it.
-//! - `<epoch>.spare`: a segment to be recycled. The number is the last epoch it was used under.
-//! - `new.tmp`, `spare.tmp`, `snapshot.tmp`: unfinished, removed at the next start.
+//! - `<epoch>-<first sequence>.seg`: a segment. Both numbers have 16 hex digits. The epoch increases with
+//!   each segment and is repeated in each record, so stale contents of a recycled file are never mistaken for
+//!   records.
+//! - `<epoch>-<first sequence>.snap`: a snapshot segment, which replaces all earlier segments.
+//! - `<epoch>.spare`: a segment awaiting reuse, named for the last epoch in which it was used.
+//! - `new.tmp`, `spare.tmp`, `snapshot.tmp`: incomplete files, removed at the next startup.
 //!
 //! Any other file, and any directory, is foreign and is left alone.
 
@@ -12,24 +13,24 @@ use super::QUARANTINE;
 use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode, Removed, remove_own_files};
 use crate::error::Result;
 
-/// Which segment: its epoch, and the sequence of its first record.
+/// Identifies a segment by its epoch and the sequence of its first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentId {
     pub epoch: u64,
     pub first: u64,
 }
 
-/// A segment as the journal keeps it in mind.
+/// The in-memory metadata of a segment.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Segment {
     pub id: SegmentId,
     pub is_snapshot: bool,
-    /// Bytes of its records, for the limit of what is live.
+    /// The size of its records, which counts toward the limit on live bytes.
     pub used_bytes: u64,
     /// Length of the file.
     pub file_bytes: u64,
     pub is_damaged: bool,
-    /// The file may serve again: whole, and no write can be under way in it.
+    /// Whether the file can be reused: it has the standard length, and no write to it can be in flight.
     pub is_recyclable: bool,
 }
 
@@ -39,7 +40,7 @@ impl Segment {
     }
 }
 
-/// What a name in a journal's folder means.
+/// A parsed file name from a journal's directory.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Name {
     Segment { id: SegmentId, is_snapshot: bool },
@@ -80,22 +81,22 @@ fn is_journal_file(name: &str) -> bool {
     parse_name(name) != Name::Foreign
 }
 
-/// Removes a closed journal, with its quarantined segments. Foreign files stay.
+/// Removes a closed journal and its quarantined segments. Foreign files are left in place.
 pub async fn remove_journal<D: Disk>(disk: &D, folder: &str) -> Result<Removed> {
     remove_own_files(disk, &format!("{folder}/{QUARANTINE}"), is_journal_file).await?;
     remove_own_files(disk, folder, is_journal_file).await
 }
 
-/// Exactly 16 lower-case hex digits, so that a name has one spelling.
+/// Parses exactly 16 lowercase hex digits, so that each name has only one valid spelling.
 fn hex(text: &str) -> Option<u64> {
     let is_ours = text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     if is_ours { u64::from_str_radix(text, 16).ok() } else { None }
 }
 
-/// Bytes of one write while zeroing: large enough for the disk's full speed, small enough to leave others room.
+/// The write size for zeroing: large enough for full disk throughput, small enough not to starve other I/O.
 const ZERO_BYTES: usize = 1024 * 1024;
 
-/// Writes a file of zeros and syncs it: after that, a write in it changes no metadata and costs one round trip.
+/// Writes and syncs a file of zeros. Later overwrites then change no metadata and take one round trip.
 pub(super) async fn write_zeros<D: Disk>(disk: &D, path: &str, length: u64) -> Result<()> {
     let file = disk.open(path, OpenMode::Write).await?;
     let written = write_zeros_to(&file, length).await;
@@ -115,7 +116,7 @@ async fn write_zeros_to<F: DiskFile>(file: &F, length: u64) -> Result<()> {
     file.sync().await
 }
 
-/// Moves a damaged segment aside, for a person. Only so many are kept.
+/// Moves a corrupt segment to the quarantine directory, deleting the oldest ones beyond the limit.
 pub(super) async fn quarantine<D: Disk>(disk: &D, folder: &str, name: &str) -> Result<()> {
     let aside = format!("{folder}/{QUARANTINE}");
     disk.create_dir_all(&aside).await?;

@@ -1,4 +1,4 @@
-//! The journal against crashes at every change, flipped bits, cut files, failing and full disks.
+//! Tests the journal against crashes at every step, bit flips, truncation, I/O errors and full disks.
 
 use std::pin::pin;
 
@@ -27,7 +27,8 @@ fn growing() -> JournalOptions {
     JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::growing() }
 }
 
-/// A body that tells its number: some longer than a block, some than a segment, some that compress.
+/// Returns a body that starts with `number`. Some bodies exceed a block or a segment, and some are
+/// compressible.
 fn body(number: u64) -> Vec<u8> {
     let length = match number % 7 {
         3 => 3 * BLOCK_BYTES,
@@ -57,7 +58,7 @@ async fn open(disk: &SimDisk, options: JournalOptions) -> Result<(Journal<SimDis
     Ok((journal, records, report))
 }
 
-/// Opens, and asserts that nothing is damaged.
+/// Replays the journal and asserts that there is no corruption.
 fn replay(disk: &SimDisk, options: JournalOptions) -> Records {
     let (_, records, report) = block_on(open(disk, options)).unwrap();
     assert_eq!(report.damages, []);
@@ -133,11 +134,12 @@ fn an_idle_journal_gives_its_spares_back_and_keeps_its_sequence() {
         assert_eq!(journal.append(b"x").await, Err(Error::Closed));
         let (journal, records, _) = open(&disk, preallocated()).await.unwrap();
         assert_eq!(numbers(&records), [29]);
-        assert_eq!(journal.append(b"x").await.unwrap().sequence, 31, "29 records and the mark of the close");
+        assert_eq!(journal.append(b"x").await.unwrap().sequence, 31, "29 records plus the close marker");
     });
 }
 
-/// One life of a journal: appends, rolls, releases, spares, a snapshot. Tells what was acknowledged.
+/// Opens the journal, appends, creates spares, releases segments and closes it. Records acknowledged
+/// sequences.
 async fn life(
     disk: &SimDisk,
     options: JournalOptions,
@@ -167,7 +169,7 @@ struct Acknowledged {
     released_below: u64,
 }
 
-/// Cuts the power at every change of two lives, several images each.
+/// Simulates a power failure at every change of two sessions, and checks several crash images of each.
 fn crash_at_every_change(options: JournalOptions, stopped: Stopped) {
     let changes = {
         let disk = SimDisk::new(4);
@@ -199,16 +201,19 @@ fn crash_at_every_change(options: JournalOptions, stopped: Stopped) {
             for sequence in acknowledged.iter().filter(|sequence| **sequence >= released_below) {
                 assert!(
                     found.contains(sequence),
-                    "{context}: {sequence} is lost of {acknowledged:?}: {found:?}"
+                    "{context}: lost {sequence}; acknowledged {acknowledged:?}, found {found:?}"
                 );
             }
-            // The mark of a close has a sequence too.
+            // The close marker also uses a sequence.
             assert!(
                 found.windows(2).all(|pair| (1..3).contains(&(pair[1] - pair[0]))),
                 "{context}: {found:?}"
             );
-            assert!(found.last().is_none_or(|found| *found <= last + 2), "{context}: {found:?} is invented");
-            // And life goes on, with a second power cut at once.
+            assert!(
+                found.last().is_none_or(|found| *found <= last + 2),
+                "{context}: {found:?} includes a record that was never written"
+            );
+            // The recovered journal accepts appends, which survive an immediate second crash.
             block_on(async {
                 let (journal, _, _) = open(&after, options).await.unwrap();
                 let next = journal.next_sequence();
@@ -261,7 +266,7 @@ fn a_snapshot_replaces_all_before_it_whenever_the_power_goes() {
     assert_eq!(records.last(), Some(&(15, b"three".to_vec())));
 }
 
-/// A closed journal of `count` records, one file of which gets damaged.
+/// Returns a disk with a cleanly closed journal of `count` records.
 fn closed_journal(options: JournalOptions, count: u64) -> SimDisk {
     let disk = SimDisk::new(6);
     block_on(async {
@@ -272,7 +277,7 @@ fn closed_journal(options: JournalOptions, count: u64) -> SimDisk {
     disk
 }
 
-/// Whatever is read back is what was written, and what is not is reported.
+/// Asserts that every replayed record is intact and that every missing record is reported.
 fn check_damaged(
     disk: &SimDisk,
     options: JournalOptions,
@@ -284,9 +289,13 @@ fn check_damaged(
     let missing = (1..=count).filter(|number| !records.iter().any(|(sequence, _)| sequence == number));
     for number in missing {
         let is_listed = report.damages.iter().any(|damage| damage.sequences.contains(&number));
-        assert!(is_listed, "{context}: {number} is missing, reported are {:?}", report.damages);
+        assert!(
+            is_listed,
+            "{context}: {number} is missing but not among the reported corruptions {:?}",
+            report.damages
+        );
     }
-    // The journal still takes records, and they come back.
+    // The journal still accepts and replays new records.
     block_on(async {
         let sequence = journal.append(b"more").await.unwrap().sequence;
         let (_, records, _) = open(disk, options).await.unwrap();
@@ -302,7 +311,7 @@ fn any_flipped_byte_is_harmless_or_reported_and_costs_one_record_at_most() {
     let files = disk.files();
     for (path, bytes) in &files {
         for offset in 0..bytes.len() {
-            // Every byte of every header, and enough of the bodies.
+            // Test every header byte and a sample of the body bytes.
             if offset % BLOCK_BYTES >= RECORD_HEADER_BYTES + 70 && offset % 61 != 0 {
                 continue;
             }
@@ -360,7 +369,7 @@ fn a_file_cut_at_any_length_is_reported_where_records_are_missing() {
                 disk.cut(path, length);
                 let context = format!("{path} cut at {length}");
                 if is_last {
-                    // Without a later segment a cut is a tail: what is left is in order, and life goes on.
+                    // Truncating the last segment looks like a torn tail, so a prefix of the records remains.
                     let (_, records, _) = block_on(open(&disk, options)).unwrap();
                     let found = numbers(&records);
                     assert!(found.iter().copied().eq(1..found.len() as u64 + 1), "{context}: {found:?}");
@@ -421,7 +430,7 @@ fn a_segment_that_could_not_be_opened_is_the_next_one_read() {
 fn unreadable_bytes_are_damage_even_at_the_end_and_count_again_when_readable() {
     let disk = closed_journal(preallocated(), 3);
     block_on(async {
-        // A read of much, and then of the piece.
+        // Fail both the whole-segment read and the chunked retry.
         disk.fail_reads(0, 2);
         let (journal, records, report) = open(&disk, preallocated()).await.unwrap();
         assert!(records.is_empty() && report.damages.len() == 1, "{report:?}");
@@ -549,7 +558,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn any_bodies_come_back_as_they_were(
+    fn arbitrary_bodies_round_trip(
         bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20_000), 0..20),
         repeated in any::<u8>(),
         is_preallocated in any::<bool>(),
@@ -563,14 +572,15 @@ proptest! {
             }
             journal.append(&vec![repeated; 50_000]).await.unwrap();
         });
-        let found: Vec<Vec<u8>> = replay(&disk.crash(), options).into_iter().map(|(_, bytes)| bytes).collect();
+        let found: Vec<Vec<u8>> =
+            replay(&disk.crash(), options).into_iter().map(|(_, bytes)| bytes).collect();
         let mut want = bodies;
         want.push(vec![repeated; 50_000]);
         prop_assert_eq!(found, want);
     }
 
     #[test]
-    fn any_bytes_as_a_segment_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..10_000)) {
+    fn arbitrary_segment_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..10_000)) {
         let disk = SimDisk::new(11);
         disk.put_file(&format!("{FOLDER}/0000000000000001-0000000000000001.seg"), bytes);
         block_on(open(&disk, preallocated())).unwrap();

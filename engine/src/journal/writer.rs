@@ -1,4 +1,4 @@
-//! Writing a journal: append, roll to the next segment, rewrite as a snapshot, release what is not needed.
+//! The journal writer: appends, segment rollover, snapshots and the release of old segments.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::wait::Gate;
 
-/// A journal open for writing; one per folder. Its methods may be called by many tasks of one core.
+/// A journal open for writing. There is one per directory, shared by the tasks of one core.
 pub struct Journal<D: Disk> {
     disk: D,
     folder: String,
@@ -20,11 +20,11 @@ pub struct Journal<D: Disk> {
     packer: RefCell<Packer>,
     /// Held while a record or a segment is written.
     writing: Gate,
-    /// Held while segments are released and spares made; never waited for by an append.
+    /// Held while segments are released or spares are created. Appends never wait for it.
     upkeep: Gate,
 }
 
-/// Where a durable record is.
+/// The location of a durable record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
     pub sequence: u64,
@@ -37,33 +37,33 @@ struct State<F> {
     active: Option<Active<F>>,
     /// Replaced by a snapshot, not yet removed.
     superseded: Vec<Segment>,
-    /// Last epochs of the spare files.
+    /// The last epoch of each spare file.
     spares: Vec<u64>,
     next_sequence: u64,
     next_epoch: u64,
     live_bytes: u64,
     /// See [`Journal::set_preallocating`].
     is_preallocating: bool,
-    /// Nothing was appended since the last mark.
+    /// Whether the last record is followed by proof of its durability, such as a marker or a new segment.
     is_marked: bool,
-    /// Why nothing is written any more.
+    /// Set once the journal is closed or read-only. All later writes return this error.
     refusal: Option<Error>,
 }
 
 struct Active<F> {
     segment: Segment,
     file: Rc<F>,
-    /// Where the next record goes.
+    /// The offset of the next record.
     at: u64,
-    /// The file is not preallocated: it grows with every record.
+    /// Whether the file grows with each record instead of being preallocated.
     is_growing: bool,
-    /// The disk had room for it, beyond [`JournalOptions::free_bytes_min`], when it was made.
+    /// Whether free space for it, beyond [`JournalOptions::free_bytes_min`], was checked at creation.
     has_reserve: bool,
-    /// A write to it was cut short: the next record goes elsewhere.
+    /// Whether a write failed or was canceled. If so, the next record goes to a new segment.
     is_abandoned: bool,
 }
 
-/// What a replay hands over.
+/// The state that replay passes to the writer.
 pub(super) struct Opened {
     pub segments: Vec<Segment>,
     pub superseded: Vec<Segment>,
@@ -74,7 +74,7 @@ pub(super) struct Opened {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Replays the folder into `on_record` (sequence, body) and goes on behind the last record.
+    /// Calls `on_record` with the sequence and body of each record, then opens the journal for appending.
     pub async fn open(
         disk: D,
         folder: &str,
@@ -136,22 +136,22 @@ impl<D: Disk> Journal<D> {
         Ok(journal)
     }
 
-    /// Appends one body; durable when it answers.
+    /// Appends `body` as one record, and returns when it is durable.
     pub async fn append(&self, body: &[u8]) -> Result<Appended> {
         let mut record = Record::with_room(body.len());
         record.extend_from_slice(body);
         self.append_record(record).await
     }
 
-    /// Appends a record; durable when it answers. [`Error::DiskFull`] can be tried again; a future dropped before it
-    /// answers leaves the record there or not, never half of it.
+    /// Appends a record, and returns when it is durable. [`Error::DiskFull`] is retryable. If the future is
+    /// dropped, the record is stored either completely or not at all.
     pub async fn append_record(&self, record: Record) -> Result<Appended> {
         let packed = self.packer.borrow_mut().pack(record)?;
         let _inside = self.writing.enter().await;
         self.append_packed(packed).await
     }
 
-    /// Replaces all records by these, in one step: a crash leaves either the old ones or the new.
+    /// Atomically replaces all records with `bodies`. A crash leaves either the old records or the new ones.
     pub async fn rewrite(&self, bodies: &[&[u8]]) -> Result<()> {
         let mut packed = Vec::with_capacity(bodies.len());
         for body in bodies {
@@ -168,12 +168,12 @@ impl<D: Disk> Journal<D> {
             self.check_writable()?;
             self.write_snapshot(packed).await?;
         }
-        // The next rewrite or release tries again.
+        // The next rewrite or release retries a failed removal.
         ignore_failed_removal(self.remove_superseded().await)
     }
 
-    /// Gives up segments whose every record has a lower sequence than `below`, oldest first. After a failed removal
-    /// the journal still takes records, and the next call tries again.
+    /// Releases the segments whose records all have sequences less than `below`, oldest first. If a removal
+    /// fails, the journal remains writable and the next call retries it.
     pub async fn release(&self, below: u64) -> Result<()> {
         let _inside = self.upkeep.enter().await;
         self.remove_superseded().await?;
@@ -197,7 +197,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Ends the active segment, so that its records can be released. Does nothing when it is empty.
+    /// Seals the active segment so that its records can be released. Does nothing if it is empty.
     pub async fn roll(&self) -> Result<()> {
         let _inside = self.writing.enter().await;
         self.check_writable()?;
@@ -207,8 +207,8 @@ impl<D: Disk> Journal<D> {
         self.next_segment(0).await
     }
 
-    /// As [`Journal::roll`], but the new segment has no bytes yet: its name alone carries the numbers on. What an idle
-    /// core does. Asks for no free room, for it is how room is given back.
+    /// Like [`Journal::roll`], but starts a zero-length segment, whose name preserves the epoch and sequence.
+    /// Idle cores call this to free disk space, so it does not require any.
     pub async fn rest(&self) -> Result<()> {
         let _inside = self.writing.enter().await;
         self.check_writable()?;
@@ -218,7 +218,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Whether its files take no room at all.
+    /// Returns whether the journal's files are all empty.
     pub fn is_resting(&self) -> bool {
         let state = self.state.borrow();
         let is_bare = |segment: &Segment| segment.file_bytes == 0;
@@ -236,13 +236,13 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Sets whether a preallocated journal zeroes new segments. If not, it uses up its spares and then lets segments grow,
-    /// which makes an append slower but writes every block only once.
+    /// Sets whether a preallocated journal zeroes new segments. If not, it uses up its spares and then lets
+    /// segments grow, which makes appends slower but writes each block only once.
     pub fn set_preallocating(&self, is_wanted: bool) {
         self.state.borrow_mut().is_preallocating = is_wanted && self.options.is_preallocated;
     }
 
-    /// A spare should be made before the active segment is full.
+    /// Returns whether a spare should be created now, before the active segment fills up.
     pub fn wants_spare(&self) -> bool {
         let state = self.state.borrow();
         let is_half_full =
@@ -250,7 +250,8 @@ impl<D: Disk> Journal<D> {
         state.is_preallocating && is_half_full && state.spares.is_empty() && state.refusal.is_none()
     }
 
-    /// Zeroes a spare segment, if one is wanted. Takes about 10 ms of the disk's time, none of the core's.
+    /// Zeroes a spare segment if one is needed. This takes about 10 ms of disk time and does not block the
+    /// core.
     pub async fn make_spare(&self) -> Result<()> {
         let _inside = self.upkeep.enter().await;
         if !self.wants_spare() {
@@ -260,7 +261,7 @@ impl<D: Disk> Journal<D> {
         let epoch = self.take_epoch();
         let temporary = self.path("spare.tmp");
         if let Err(error) = write_zeros(&self.disk, &temporary, self.options.segment_bytes).await {
-            // What could not be written is given back; should that fail too, the next start does it.
+            // Free the partial file. If that fails too, the next startup removes it.
             let _ = self.disk.remove_file(&temporary).await;
             return Err(error);
         }
@@ -269,7 +270,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Removes the spares: what an idle core does.
+    /// Removes the spare segments. Called when the core is idle.
     pub async fn drop_spares(&self) -> Result<()> {
         let _inside = self.upkeep.enter().await;
         let mut spares = std::mem::take(&mut self.state.borrow_mut().spares);
@@ -286,7 +287,8 @@ impl<D: Disk> Journal<D> {
         self.disk.sync_dir(&self.folder).await
     }
 
-    /// Writes a mark, so that damage of the last record at rest is told from a torn tail; then refuses writes.
+    /// Closes the journal, after which writes are rejected. First writes a marker, so that later corruption
+    /// of the last record is not mistaken for a torn tail.
     pub async fn close(&self) -> Result<()> {
         let _inside = self.writing.enter().await;
         if self.state.borrow().refusal.is_some() {
@@ -310,14 +312,14 @@ impl<D: Disk> Journal<D> {
             close_file(active.file).await?;
         }
         match marked {
-            // The mark is a kindness, and a full disk is no reason not to close.
+            // The marker is optional, so a full disk does not prevent closing.
             Err(Error::DiskFull { .. }) => Ok(()),
             marked => marked,
         }
     }
 
-    /// [`Error::DiskFull`] when the next append would need a segment that the disk has no room for, and already when there
-    /// is less than the least free room.
+    /// Returns [`Error::DiskFull`] if free space is below the minimum, or would be after allocating a segment
+    /// that the next append needs.
     pub async fn check_room_for_next(&self) -> Result<()> {
         let needs_segment = self.options.is_preallocated
             && !self.has_room(BLOCK_BYTES as u64)
@@ -325,12 +327,12 @@ impl<D: Disk> Journal<D> {
         self.check_room(if needs_segment { self.options.segment_bytes } else { 0 }).await
     }
 
-    /// The sequence the next record will get.
+    /// Returns the sequence that the next record will get.
     pub fn next_sequence(&self) -> u64 {
         self.state.borrow().next_sequence
     }
 
-    /// Bytes on disk of the records not released.
+    /// Returns the size on disk of all unreleased records.
     pub fn live_bytes(&self) -> u64 {
         self.state.borrow().live_bytes
     }
@@ -344,12 +346,12 @@ impl<D: Disk> Journal<D> {
         self.state.borrow().spares.len()
     }
 
-    /// Why nothing is written any more, if so.
+    /// Returns the error that writes fail with, if the journal is closed or read-only.
     pub fn refusal(&self) -> Option<Error> {
         self.state.borrow().refusal.clone()
     }
 
-    // Below: inside `writing`.
+    // The following methods require `write_lock`.
 
     async fn append_packed(&self, packed: Packed) -> Result<Appended> {
         self.check_writable()?;
@@ -362,7 +364,7 @@ impl<D: Disk> Journal<D> {
             let active = state.active.as_ref().ok_or(Error::Closed)?;
             (active.file.clone(), active.segment.id, active.at, state.next_sequence)
         };
-        // One record is in flight at a time, so all before it is durable.
+        // Only one record is in flight at a time, so all earlier records are durable.
         let place = Place { sequence, epoch: segment.epoch, durable: sequence - 1 };
         let is_mark = packed.is_mark();
         let buffer = packed.seal(place);
@@ -386,9 +388,9 @@ impl<D: Disk> Journal<D> {
             Some(active) => {
                 let end = match active.is_growing {
                     false => active.segment.file_bytes,
-                    // The empty segment of a WAL at rest was made without a check for free room.
+                    // An idle WAL's empty segment was created without checking for free space.
                     true if active.at == 0 && self.options.is_preallocated && !active.has_reserve => 0,
-                    // A growing segment takes one record of any length.
+                    // An empty growing segment accepts a record of any length.
                     true if active.at == 0 => u64::MAX,
                     true => self.options.segment_bytes,
                 };
@@ -409,12 +411,12 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Makes a segment that takes a record of `length` bytes the active one. A full disk changes nothing.
+    /// Activates a new segment that can hold a record of `length` bytes. Changes nothing if the disk is full.
     async fn next_segment(&self, length: u64) -> Result<()> {
         if !self.options.is_preallocated {
             return self.start_segment(0, length).await;
         }
-        // A record longer than a segment gets one of its own length, that is not recycled.
+        // An oversized record gets a segment of its own length, which is not recycled.
         let wanted = length.max(self.options.segment_bytes);
         let is_preallocated = {
             let state = self.state.borrow();
@@ -423,7 +425,7 @@ impl<D: Disk> Journal<D> {
         self.start_segment(if is_preallocated { wanted } else { 0 }, wanted).await
     }
 
-    /// Makes a new segment of `file_bytes` zeros the active one, when the disk has room for `wanted` bytes.
+    /// Activates a new segment of `file_bytes` zeros, provided that the disk has space for `required_bytes`.
     async fn start_segment(&self, file_bytes: u64, wanted: u64) -> Result<()> {
         let id = SegmentId { epoch: self.take_epoch(), first: self.next_sequence() };
         let is_recyclable = file_bytes == self.options.segment_bytes;
@@ -476,7 +478,7 @@ impl<D: Disk> Journal<D> {
             if let Some(before) = &before {
                 state.sealed.push_back(before.segment);
             }
-            // The new segment's name tells that all before it was durable.
+            // The new segment's name proves that all earlier records are durable.
             state.is_marked = true;
             before
         };
@@ -503,7 +505,7 @@ impl<D: Disk> Journal<D> {
         let temporary = self.path("snapshot.tmp");
         if let Err(error) = self.write_snapshot_file(&temporary, id, packed).await {
             let _ = self.disk.remove_file(&temporary).await;
-            // Nothing depends on the file yet: the journal is as it was.
+            // Nothing depends on the file yet, so the journal remains writable.
             return Err(error);
         }
         let path = self.path(&segment.name());
@@ -532,7 +534,7 @@ impl<D: Disk> Journal<D> {
         }
         self.activate(active).await?;
         let mut state = self.state.borrow_mut();
-        // What `activate` sealed is replaced too.
+        // The snapshot also supersedes the segment that `activate` just sealed.
         let sealed: Vec<Segment> = state.sealed.drain(..).collect();
         state.superseded.extend(sealed);
         Ok(())
@@ -540,12 +542,12 @@ impl<D: Disk> Journal<D> {
 
     async fn write_snapshot_file(&self, path: &str, id: SegmentId, packed: Vec<Packed>) -> Result<()> {
         let durable = id.first + packed.len() as u64 - 1;
-        // A leftover of the same name could be longer than what is written now.
+        // A leftover file with this name could be longer than the new snapshot.
         self.disk.remove_file(path).await?;
         let file = self.disk.open(path, OpenMode::Write).await?;
         let mut at = 0;
         for (position, packed) in packed.into_iter().enumerate() {
-            // The name appears when all of them are durable.
+            // The file gets its final name only after all its records are durable.
             let place = Place { sequence: id.first + position as u64, epoch: id.epoch, durable };
             let length = packed.padded_len() as u64;
             file.write_at(at, packed.seal(place)).await?;
@@ -555,12 +557,12 @@ impl<D: Disk> Journal<D> {
         file.close().await
     }
 
-    // Below: inside `upkeep`.
+    // The following methods require `maintenance_lock`.
 
     fn releasable(&self, below: u64) -> Option<Segment> {
         let state = self.state.borrow();
         let oldest = state.sealed.front()?;
-        // The newest segment stays: its name says where sequences go on.
+        // Never release the newest segment, because its name preserves the sequence.
         let next = state.sealed.get(1).or(state.active.as_ref().map(|active| &active.segment))?;
         (next.id.first <= below).then_some(*oldest)
     }
@@ -590,7 +592,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    // Below: no gate needed.
+    // The following methods require no lock.
 
     fn take_epoch(&self) -> u64 {
         let mut state = self.state.borrow_mut();
@@ -613,8 +615,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// What a failed write, sync or change of names means: read-only from now on, unless the disk was merely full, the
-    /// process had no descriptor left for another file, or a file could not be removed.
+    /// Handles a failed write, sync or directory operation, and returns the error to report. The journal
+    /// becomes read-only unless the cause is a full disk, file descriptor exhaustion or a failed removal.
     fn refuse(&self, error: Error) -> Error {
         match error {
             Error::DiskFull { .. } => return error,
@@ -634,23 +636,25 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// A write that failed, or whose future is dropped, may still reach the disk: nothing else goes to that file.
+/// Abandons the active segment when dropped. Call `mem::forget` on success.
 ///
-/// The same holds for a roll that did not end: its segment may be there, and says that the sequences from its first on
-/// are not in the one before. Forgotten when all went well.
+/// A failed or canceled write may still reach the disk, so nothing else may be written to that file. An
+/// interrupted rollover may have created the next segment, whose name excludes later sequences from this one.
 struct AbandonsOnDrop<'a, D: Disk> {
     journal: &'a Journal<D>,
 }
 
-/// A snapshot that may have its name while the journal does not know: what is appended to the segment before would
-/// not be read again. Forgotten when all went well.
+/// Makes the journal read-only when dropped. Call `mem::forget` on success.
+///
+/// An interrupted snapshot may already have its final name. Replay would then ignore any records appended to
+/// the previous segment.
 struct RefusesOnDrop<'a, D: Disk> {
     journal: &'a Journal<D>,
 }
 
 impl<D: Disk> Drop for RefusesOnDrop<'_, D> {
     fn drop(&mut self) {
-        let reason = format!("journal {}: a snapshot was cut short", self.journal.folder);
+        let reason = format!("journal {}: a snapshot was interrupted", self.journal.folder);
         self.journal.state.borrow_mut().refusal.get_or_insert(Error::ReadOnly { reason });
     }
 }
@@ -664,7 +668,7 @@ impl<D: Disk> Drop for AbandonsOnDrop<'_, D> {
     }
 }
 
-/// Closes now when no write is under way in it, else when that ends.
+/// Closes the file now or, if a write is in flight, when that write ends.
 async fn close_file<F: DiskFile>(file: Rc<F>) -> Result<()> {
     match Rc::try_unwrap(file) {
         Ok(file) => file.close().await,
