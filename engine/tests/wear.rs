@@ -1,4 +1,4 @@
-//! With default settings, the bytes written to disk follow the data, however slowly it arrives.
+//! Checks that, with default settings, disk writes are proportional to the data, however slowly it arrives.
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::BLOCK_BYTES;
@@ -17,7 +17,8 @@ fn points(series: u8, time: u64) -> Vec<Point> {
     (0..series).map(|tag| Point { measurement: 0, tag, time, fields: vec![(0, tag ^ time as u8)] }).collect()
 }
 
-/// Sends a request at every interval. The disk may take each request's WAL record and `extra_bytes` more.
+/// Sends one request per interval, and asserts that each writes at most its WAL record plus `extra_bytes` to
+/// disk.
 fn check(series: u8, interval_s: u64, requests: u64, extra_bytes: u64) {
     let disk = SimDisk::new(1);
     let store = open_with_defaults(&disk);
@@ -52,7 +53,7 @@ fn a_slow_sender_costs_little_more_than_its_wal_records() {
 
 #[test]
 fn a_rare_sender_costs_a_snapshot_and_no_full_compaction() {
-    // A file and a manifest per request, and a share of the compactions of eight files.
+    // Allow one file and one manifest per request, plus a share of the eight-file compactions.
     check(1, 3600, 100, 3 * BLOCK_BYTES as u64);
 }
 

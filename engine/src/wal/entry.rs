@@ -1,11 +1,11 @@
-//! What stands in the WAL. A record's body is entries, one after the other:
+//! The WAL entry format. A record's body is a sequence of entries:
 //!
 //!      0  u8   kind: 1 write, 2 delete, 3 shard dropped
-//!      1  u8   zero, three of them
+//!      1  u8   three zero bytes
 //!      4  u32  length of the body
 //!      8  u64  shard
 //!     16  u64  shard group
-//!     24  ...  body: of a write the batch (docs/formats/batch.md), of a delete what the store says
+//!     24  ...  body: the batch for a write (docs/formats/batch.md), store-defined bytes for a delete
 
 use crate::journal::Record;
 use crate::model::{ShardGroupId, ShardId};
@@ -16,10 +16,10 @@ const WRITE: u8 = 1;
 const DELETE: u8 = 2;
 const SHARD_DROPPED: u8 = 3;
 
-/// One entry; its bytes are somebody else's.
+/// A WAL entry that borrows its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Entry<'a> {
-    /// `batch` as it came: the bytes of the wire are the bytes of the WAL.
+    /// `batch` is stored in its wire format.
     Write {
         shard: ShardId,
         group: ShardGroupId,
@@ -30,7 +30,7 @@ pub enum Entry<'a> {
         group: ShardGroupId,
         body: &'a [u8],
     },
-    /// What came before in this shard is of no use.
+    /// Makes all earlier entries for this shard obsolete.
     ShardDropped {
         shard: ShardId,
         group: ShardGroupId,
@@ -62,7 +62,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Bytes it takes in a record.
+    /// Returns the entry's size in a record.
     fn bytes(&self) -> usize {
         ENTRY_HEADER_BYTES + self.kind_and_body().1.len()
     }
@@ -79,7 +79,7 @@ impl<'a> Entry<'a> {
         record.extend_from_slice(body);
     }
 
-    /// Takes one entry off the front; none when the bytes do not begin with one.
+    /// Decodes one entry and advances `bytes` past it. Returns `None` if the entry is invalid.
     fn take(bytes: &mut &'a [u8]) -> Option<Self> {
         let (header, rest) = bytes.split_first_chunk::<ENTRY_HEADER_BYTES>()?;
         let [kind, zeros @ .., l0, l1, l2, l3] = header.first_chunk::<8>()?;
@@ -98,14 +98,14 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// A record with these entries.
+/// Encodes `entries` as one record.
 pub fn record_of(entries: &[Entry<'_>]) -> Record {
     let mut record = Record::with_room(entries.iter().map(Entry::bytes).sum());
     entries.iter().for_each(|entry| entry.put(&mut record));
     record
 }
 
-/// The entries of a record's body; none when it is not exactly entries.
+/// Decodes a record's body. Returns `None` unless it consists entirely of valid entries.
 pub fn entries_of(mut body: &[u8]) -> Option<Vec<Entry<'_>>> {
     let mut entries = Vec::new();
     while !body.is_empty() {
@@ -147,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_entries_or_not_without_a_panic(bytes in prop::collection::vec(0u8..5, 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(0u8..5, 0..200)) {
             let _ = entries_of(&bytes);
         }
     }

@@ -1,14 +1,15 @@
-//! The core's WAL: the journal that protects its caches. One per core, many shards in it.
+//! The write-ahead log. Each core has one, which protects the caches of all its shards.
 //!
-//! 1. [`Wal::append`] writes all entries of a group commit as ONE record: durable when it answers, and after a crash
-//!    all of them are there or none.
-//! 2. The caller puts them into caches, snapshots a shard's cache now and then, and says how far with
-//!    [`Wal::snapshotted`].
-//! 3. A segment goes when every shard in it is snapshotted past it. [`Wal::laggard`] names the shard that holds the
-//!    oldest one back: the store snapshots it before the WAL is full.
-//! 4. At start [`WalReplay`] hands the entries back in order, of this WAL and of those whose core is no more.
+//! 1. [`Wal::append`] writes all entries of a group commit as one record, and returns when it is durable.
+//!    After a crash, either all of the entries are present or none is.
+//! 2. The caller applies the entries to its caches, periodically snapshots each shard's cache, and reports
+//!    its progress with [`Wal::mark_snapshotted`].
+//! 3. A segment is released once all its entries are snapshotted. [`Wal::oldest_unsnapshotted`] returns the
+//!    shard that pins the oldest segment, so that the store can snapshot it before the WAL fills up.
+//! 4. At startup, [`WalReplay`] returns the entries in order. It also reads the WALs of cores that no longer
+//!    exist.
 //!
-//! What it does not know: what a batch means, which core owns a shard, when it is time for a snapshot.
+//! The WAL does not interpret batches, assign shards to cores or schedule snapshots.
 
 mod entry;
 mod rate;
@@ -30,23 +31,23 @@ use crate::wait::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
 
-/// How a WAL is laid out and bounded.
+/// The layout and size limit of a WAL.
 #[derive(Debug, Clone, Copy)]
 pub struct WalOptions {
     pub journal: JournalOptions,
-    /// Bytes of records not released, at most: bounds the time a start takes. Several segments, so that the oldest
-    /// can go while the newest fills.
+    /// The limit on unreleased record bytes, which bounds startup time. It must span several segments, so
+    /// that the oldest can be released while the newest fills.
     pub live_bytes_max: u64,
 }
 
 impl Default for WalOptions {
-    /// 256 MiB are replayed in about a second.
+    /// Replaying 256 MiB takes about a second.
     fn default() -> Self {
         Self { journal: JournalOptions::preallocated(), live_bytes_max: 256 << 20 }
     }
 }
 
-/// What a WAL has done and holds.
+/// A WAL's counters and current gauges.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WalStats {
     pub records: u64,
@@ -58,21 +59,21 @@ pub struct WalStats {
     pub spares_now: u64,
 }
 
-/// A core's WAL, open for writing. Its methods may be called by many tasks of the core.
+/// A core's WAL, open for writing and shared by the core's tasks.
 pub struct Wal<D: Disk> {
     journal: Journal<D>,
     options: WalOptions,
     watermarks: RefCell<Watermarks>,
     rate: Cell<WriteRate>,
-    /// See [`Wal::hold`].
+    /// See [`Wal::retain_from`].
     held_from: Cell<u64>,
-    /// Raised when there is upkeep to do, and on close.
+    /// Signaled when maintenance is needed, and on close.
     upkeep_wanted: Signal,
     is_closed: Cell<bool>,
     stats: Cell<WalStats>,
 }
 
-/// The folder of a WAL.
+/// Returns the directory of a WAL.
 pub fn folder(wal_id: u64) -> String {
     format!("wal/{wal_id}")
 }
@@ -81,7 +82,7 @@ impl<D: Disk> Wal<D> {
     fn new(journal: Journal<D>, options: WalOptions, watermarks: Watermarks) -> Self {
         assert!(
             options.live_bytes_max >= 4 * options.journal.segment_bytes,
-            "BUG: a WAL needs room for a few segments"
+            "BUG: the WAL size limit must be at least four segments"
         );
         Self {
             journal,
@@ -95,8 +96,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Notes that about `bytes` of entries are appended next. From the first call on, segments are preallocated only while
-    /// the WAL is written fast.
+    /// Records that about `bytes` of entries will be appended next. After the first call, segments are
+    /// preallocated only while the write rate is high.
     pub fn expect_append(&self, bytes: u64, now_ns: u64) {
         let mut rate = self.rate.get();
         let recent_bytes = rate.add(bytes.next_multiple_of(BLOCK_BYTES as u64), now_ns);
@@ -104,15 +105,17 @@ impl<D: Disk> Wal<D> {
         self.journal.set_preallocating(recent_bytes > self.options.journal.segment_bytes);
     }
 
-    /// Writes the entries as one record and answers its sequence, durable.
+    /// Writes the entries as one record, and returns its sequence once it is durable. If the future is
+    /// dropped, either all of the entries are stored or none is.
     ///
-    /// Nothing was acknowledged when it fails. [`Error::Full`]: too much is live, snapshot [`Wal::laggard`] and try
-    /// again. [`Error::DiskFull`]: try again when there is room, no restart needed. [`Error::ReadOnly`]: a write or
-    /// sync failed, only a restart helps. A future dropped before it answers leaves all entries there, or none.
+    /// On error, nothing is acknowledged:
+    /// - [`Error::Full`]: the WAL is at its size limit. Snapshot [`Wal::oldest_unsnapshotted`] and retry.
+    /// - [`Error::DiskFull`]: retry when space is available. No restart is needed.
+    /// - [`Error::ReadOnly`]: a write or sync failed. A restart is required.
     pub async fn append(&self, entries: &[Entry<'_>]) -> Result<u64> {
         let record = record_of(entries);
         let bytes = record.body_len() as u64;
-        // A delete frees room in the end: it is never refused for want of it.
+        // Deletes are exempt from the size limit, because they eventually free space.
         let has_writes = entries.iter().any(|entry| matches!(entry, Entry::Write { .. }));
         if has_writes && !self.has_room(bytes) {
             return Err(Error::Full { what: "the WAL".into() });
@@ -135,45 +138,46 @@ impl<D: Disk> Wal<D> {
         Ok(appended.sequence)
     }
 
-    /// Whether a group of so many bytes would be taken now.
+    /// Returns whether a group commit of `bytes` fits within the size limit.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.journal.live_bytes() + bytes <= self.options.live_bytes_max
     }
 
-    /// Entries of the shard up to `through` are in its files, durably, or of no use any more.
+    /// Records that the shard's entries up to and including `through` are durable in its files, or obsolete.
     pub fn snapshotted(&self, shard: ShardId, through: u64) {
         self.watermarks.borrow_mut().snapshotted(shard, through);
         self.upkeep_wanted.raise();
     }
 
-    /// The shard is gone from this core, and nothing of it needs replay.
+    /// Records that the shard was removed from this core, so none of its entries needs replay.
     pub fn forget_shard(&self, shard: ShardId) {
         self.snapshotted(shard, u64::MAX);
     }
 
-    /// Records from this one on are kept for a while, whoever has their entries in files; not where that fills the WAL.
+    /// Retains records from sequence `from` onward even if they are snapshotted, unless the WAL is more than
+    /// half full.
     pub fn hold(&self, from: u64) {
         if self.held_from.replace(from) < from {
             self.upkeep_wanted.raise();
         }
     }
 
-    /// The lowest sequence of the shard that would need replay.
+    /// Returns the shard's lowest sequence that would need replay.
     pub fn low_water(&self, shard: ShardId) -> Option<u64> {
         self.watermarks.borrow().low(shard)
     }
 
-    /// The shard that holds the oldest segment back, and its lowest sequence.
+    /// Returns the shard that pins the oldest segment, and its lowest unsnapshotted sequence.
     pub fn laggard(&self) -> Option<(ShardId, u64)> {
         self.watermarks.borrow().lowest()
     }
 
-    /// The highest sequence given.
+    /// Returns the highest sequence assigned so far.
     pub fn last_sequence(&self) -> u64 {
         self.journal.next_sequence() - 1
     }
 
-    /// Bytes of the records that would need replay, and those of records that share a segment with them.
+    /// Returns the size of the records that would need replay, plus those that share a segment with them.
     pub fn live_bytes(&self) -> u64 {
         self.journal.live_bytes()
     }
@@ -182,12 +186,12 @@ impl<D: Disk> Wal<D> {
         self.options.live_bytes_max
     }
 
-    /// Why nothing is written any more, if so.
+    /// Returns the error that writes fail with, if the WAL is closed or read-only.
     pub fn refusal(&self) -> Option<Error> {
         self.journal.refusal()
     }
 
-    /// [`Error::DiskFull`] from when on appends run out of room: see [`Journal::check_room_for_next`].
+    /// Returns [`Error::DiskFull`] if appends are out of disk space; see [`Journal::check_space_for_append`].
     pub async fn check_room(&self) -> Result<()> {
         self.journal.check_room_for_next().await
     }
@@ -201,9 +205,9 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Releases segments and zeroes spares as they are due; a task for the WAL's whole life, beside the one that
-    /// appends, so that no append waits for it. Ends after [`Wal::close`]. What fails is told, and tried again when
-    /// there is something to do again.
+    /// Releases segments and zeroes spares until [`Wal::close`] is called. Run this as a separate task so
+    /// that appends never wait for it. Errors are passed to `on_error`, and the work is retried in the next
+    /// round.
     pub async fn upkeep_loop(&self, failed: impl Fn(Error)) {
         loop {
             let seen = self.upkeep_wanted.count();
@@ -217,15 +221,15 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Makes [`Wal::upkeep_loop`] run another round.
+    /// Makes [`Wal::maintenance_loop`] run another round.
     pub fn request_upkeep(&self) {
         self.upkeep_wanted.raise();
     }
 
-    /// One round of what [`Wal::upkeep_loop`] does.
+    /// Runs one round of [`Wal::maintenance_loop`].
     pub async fn upkeep(&self) -> Result<()> {
         let spare = self.journal.make_spare().await;
-        // Room that is given back may be what the spare wanted.
+        // Release segments even if creating the spare failed, because that may free the space it needs.
         self.journal.release(self.needed_from()).await?;
         match spare {
             Err(Error::DiskFull { .. }) => Ok(()),
@@ -233,14 +237,15 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Whether [`Wal::rest`] would give room back: nothing in it needs replay, and its files take room.
+    /// Returns whether [`Wal::reclaim_space`] would free space: no entry is needed, and the files are not
+    /// empty.
     pub fn can_rest(&self) -> bool {
         let is_needed = self.laggard().is_some() || self.held_from.get() < self.journal.next_sequence();
         !is_needed && self.journal.refusal().is_none() && !self.journal.is_resting()
     }
 
-    /// Gives all room back: what an idle core does. What is left is one empty file, whose name carries the sequence on;
-    /// the next append makes a segment again. Appends meanwhile are safe: what they write is kept.
+    /// Frees the disk space of an idle WAL. One empty file remains, whose name preserves the sequence, and
+    /// the next append creates a new segment. Concurrent appends are safe and their records are retained.
     pub async fn rest(&self) -> Result<()> {
         self.rate.take();
         self.journal.rest().await?;
@@ -248,13 +253,13 @@ impl<D: Disk> Wal<D> {
         self.journal.drop_spares().await
     }
 
-    /// Ends the WAL. When nothing in it needs replay, it is left empty.
+    /// Closes the WAL. If no entry needs replay, the WAL is left empty.
     pub async fn close(&self) -> Result<()> {
         self.is_closed.set(true);
         self.upkeep_wanted.raise();
         if self.can_rest() {
             match ignore_failed_removal(self.rest().await) {
-                // Then the next start replays what it would not have to.
+                // If the disk is full, the next startup only replays more than necessary.
                 Ok(()) | Err(Error::DiskFull { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -262,7 +267,7 @@ impl<D: Disk> Wal<D> {
         self.journal.close().await
     }
 
-    /// Sequences below need no replay.
+    /// Returns the lowest sequence that must be retained.
     fn needed_from(&self) -> u64 {
         let has_room = self.live_bytes() <= self.live_bytes_max() / 2;
         let held_from = if has_room { self.held_from.get() } else { u64::MAX };

@@ -1,6 +1,6 @@
-//! Measures how fast a WAL is written, to decide whether zeroing a segment ahead of time pays.
+//! Measures a WAL's write rate, to decide whether preallocating segments is worthwhile.
 
-/// With segments of 8 MiB, a WAL that fills one in this time takes at least 34 records a second.
+/// Filling an 8 MiB segment within this window takes 34 one-block records per second.
 const WINDOW_NS: u64 = 60 * 1_000_000_000;
 
 /// Bytes written in the current and in the previous window of [`WINDOW_NS`].

@@ -1,6 +1,7 @@
-//! Reading a WAL back: groups in the order they became durable.
+//! Replays a WAL's group commits in the order in which they became durable.
 //!
-//! Pulled by the store, which may have to snapshot in between: the entries of a whole WAL need not fit in a cache.
+//! The store pulls one group at a time and may snapshot in between, because a whole WAL may not fit in the
+//! cache.
 
 use std::ops::RangeInclusive;
 
@@ -12,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::journal::{JournalOptions, Progress, Replay, ReplayReport};
 use crate::model::ShardId;
 
-/// A WAL being read.
+/// A WAL reader.
 pub struct WalReplay<D: Disk> {
     journal: Replay<D>,
     folder: String,
@@ -29,27 +30,30 @@ pub struct ReplayedGroup<'a> {
 }
 
 impl<D: Disk> WalReplay<D> {
-    /// A WAL that does not exist is an empty one.
+    /// Opens a WAL for replay. A missing WAL is treated as empty.
     pub async fn open(disk: D, wal_id: u64, options: WalOptions) -> Result<Self> {
         let folder = folder(wal_id);
         let journal = Replay::open(disk, &folder, options.journal).await?;
         Ok(Self { journal, folder, options, watermarks: Watermarks::default(), entries: 0 })
     }
 
-    /// Has only the segments read that hold these sequences. To be called before [`WalReplay::next`].
+    /// Restricts replay to the segments that contain `sequences`. Must be called before [`WalReplay::next`].
     pub fn keep_only(&mut self, sequences: RangeInclusive<u64>) {
         self.journal.keep_only(sequences);
     }
 
-    /// The next group; none at the end. All its entries count as needed until [`WalReplay::snapshotted`] or
-    /// [`Wal::snapshotted`] says otherwise.
+    /// Returns the next group, or `None` at the end. Its entries are retained until
+    /// [`WalReplay::mark_snapshotted`] or [`Wal::mark_snapshotted`] covers them.
     pub async fn next(&mut self) -> Result<Option<ReplayedGroup<'_>>> {
         let Some(record) = self.journal.next().await? else {
             return Ok(None);
         };
-        // The checksum was right: a later version of this program wrote it, and guessing would lose it.
+        // The checksum is valid, so a newer version wrote this record. Skipping it would lose data.
         let Some(entries) = entries_of(record.body) else {
-            let what = format!("record {} does not consist of entries this version knows", record.sequence);
+            let what = format!(
+                "record {} contains unknown entries; it may have been written by a newer version",
+                record.sequence
+            );
             return Err(Error::Corrupted { file: self.folder.clone(), offset: 0, what });
         };
         for entry in &entries {
@@ -59,7 +63,7 @@ impl<D: Disk> WalReplay<D> {
         Ok(Some(ReplayedGroup { sequence: record.sequence, entries }))
     }
 
-    /// As [`Wal::snapshotted`], while still reading.
+    /// Like [`Wal::mark_snapshotted`], for use during replay.
     pub fn snapshotted(&mut self, shard: ShardId, through: u64) {
         self.watermarks.snapshotted(shard, through);
     }
@@ -68,32 +72,34 @@ impl<D: Disk> WalReplay<D> {
         self.journal.progress()
     }
 
-    /// Entries handed out.
+    /// Returns the number of entries replayed so far.
     pub fn entries(&self) -> u64 {
         self.entries
     }
 
-    /// Damage and torn tail found so far; all of it once [`WalReplay::next`] answered none.
+    /// Returns the corruption and torn tail found so far. Complete once [`WalReplay::next`] has returned
+    /// `None`.
     pub fn report(&self) -> &ReplayReport {
         self.journal.report()
     }
 
-    /// The WAL that goes on behind the last record.
+    /// Finishes the replay and opens the WAL for appending.
     ///
-    /// `known`: the highest sequence of this WAL that any manifest names. Should the tail with it be lost, later
-    /// entries must not get its number, for they would be taken for entries already in files.
+    /// `highest_used` is the highest sequence of this WAL in any manifest. Even if the tail is lost, new
+    /// entries must not reuse its sequences, because they would be mistaken for entries that are already in
+    /// files.
     pub async fn finish(mut self, known: u64) -> Result<(Wal<D>, ReplayReport)> {
         while self.next().await?.is_some() {}
         let (journal, report) = self.journal.finish(known).await?;
         Ok((Wal::new(journal, self.options, self.watermarks), report))
     }
 
-    /// For a WAL whose core is no more, once all its entries are elsewhere: leaves an empty one, that keeps its
-    /// sequence for the day when the core is back.
+    /// Empties the WAL of a core that no longer exists, once all its entries are stored elsewhere. The
+    /// sequence is preserved in case the core returns.
     pub async fn retire(self, known: u64) -> Result<()> {
         let (journal, _) = self.journal.with_options(JournalOptions::growing()).finish(known).await?;
         journal.roll().await?;
-        // The next startup skips what stays, since the manifests cover it.
+        // The next startup skips any remaining entries, because the manifests cover them.
         ignore_failed_removal(journal.release(u64::MAX).await)?;
         ignore_failed_removal(journal.drop_spares().await)?;
         journal.close().await

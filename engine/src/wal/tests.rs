@@ -1,4 +1,4 @@
-//! The WAL against crashes, laggards, full and failing disks.
+//! Tests the WAL against crashes, lagging shards, full disks and I/O errors.
 
 use std::cell::RefCell;
 
@@ -79,7 +79,7 @@ fn a_full_wal_names_the_laggard_and_takes_writes_again_once_it_is_snapshotted() 
                 let (laggard, sequence) = wal.laggard().unwrap();
                 assert_eq!(laggard, ShardId(1));
                 let delete = Entry::Delete { shard: ShardId(2), group: GROUP, body: b"" };
-                let last = wal.append(&[delete]).await.expect("a delete is taken by a full WAL");
+                let last = wal.append(&[delete]).await.expect("a full WAL accepts deletes");
                 wal.snapshotted(ShardId(2), last);
                 wal.append(&[write(1, b"late")]).await.unwrap_err();
                 wal.snapshotted(laggard, sequence);
@@ -116,7 +116,7 @@ fn a_wal_without_needed_entries_is_left_empty_by_a_close_and_keeps_its_sequence(
         assert_eq!(wal.append(&[write(1, b"x")]).await.unwrap(), 21);
         wal.close().await.unwrap();
         let (_, found) = open(&after.crash()).await.unwrap();
-        assert_eq!(found.len(), 1, "what is needed is not released by a close");
+        assert_eq!(found.len(), 1, "close must not release needed entries");
     });
 }
 
@@ -149,14 +149,14 @@ fn a_sequence_that_a_manifest_knows_is_never_given_again() {
             wal.append(&[write(1, b"x")]).await.unwrap();
         }
         let (path, _) = disk.files()[0].clone();
-        // The last record rots; without what the manifest knows it would be a torn tail.
+        // Corrupt the last record. Without the manifest's sequence, this would look like a torn tail.
         disk.flip(&path, 2 * BLOCK_BYTES + 50, 1);
         let replay = WalReplay::open(disk.clone(), 1, options()).await.unwrap();
         let (wal, report) = replay.finish(3).await.unwrap();
         assert_eq!(report.damages.len(), 1);
         assert_eq!(report.damages[0].sequences, 3..4);
         assert_eq!(wal.append(&[write(1, b"y")]).await.unwrap(), 4);
-        // A folder that is gone altogether, the same.
+        // Sequences are not reused even if the whole directory is missing.
         let empty = WalReplay::open(SimDisk::new(6), 1, options()).await.unwrap();
         let (wal, report) = empty.finish(9).await.unwrap();
         assert_eq!(report.damages, []);
@@ -171,7 +171,7 @@ fn a_wal_at_rest_takes_no_room_and_the_next_append_makes_a_segment_again() {
         let mut last = 0;
         for life in 0..3 {
             let (wal, found) = open(&disk).await.unwrap();
-            assert!(found.is_empty() && !wal.can_rest(), "nothing is there to give back");
+            assert!(found.is_empty() && !wal.can_rest(), "there is no space to reclaim");
             for round in 0..2 {
                 for _ in 0..30 {
                     last = wal.append(&[write(1, b"x")]).await.unwrap();
@@ -184,7 +184,7 @@ fn a_wal_at_rest_takes_no_room_and_the_next_append_makes_a_segment_again() {
                 assert!(wal.can_rest());
                 wal.rest().await.unwrap();
                 assert!(!wal.can_rest());
-                assert_eq!((disk.used_bytes(), disk.files().len()), (0, 1), "life {life}, round {round}");
+                assert_eq!((disk.used_bytes(), disk.files().len()), (0, 1), "session {life}, round {round}");
                 let stats = wal.stats();
                 assert_eq!((stats.live_bytes_now, stats.segments_now, stats.spares_now), (0, 1, 0));
                 assert_eq!(wal.last_sequence(), last);
@@ -194,11 +194,11 @@ fn a_wal_at_rest_takes_no_room_and_the_next_append_makes_a_segment_again() {
         let (wal, _) = open(&disk).await.unwrap();
         assert_eq!(wal.append(&[write(1, b"x")]).await.unwrap(), last + 1);
         wal.upkeep().await.unwrap();
-        assert_eq!(disk.files().len(), 1, "the empty file went");
+        assert_eq!(disk.files().len(), 1, "the empty segment was removed");
         let disk = disk.crash();
         let (wal, found) = open(&disk).await.unwrap();
         assert_eq!(found, [(last + 1, ShardId(1), b"x".to_vec())]);
-        // A former life's segments go as well.
+        // Segments from an earlier session are also released.
         wal.snapshotted(ShardId(1), last + 1);
         assert!(wal.can_rest());
         wal.rest().await.unwrap();
@@ -206,16 +206,17 @@ fn a_wal_at_rest_takes_no_room_and_the_next_append_makes_a_segment_again() {
     });
 }
 
-/// What two lives of a store over the WAL know.
+/// The state that a store would have recorded across its sessions.
 #[derive(Default)]
 struct Known {
-    /// (sequence, shard) of acknowledged entries, a group in a row.
+    /// The sequence and shard of each acknowledged entry, in order.
     acknowledged: Vec<(u64, u64)>,
-    /// Per shard, as a manifest on disk would have it.
+    /// The snapshotted sequence of each shard, as its manifest would record it.
     snapshotted: [u64; 3],
 }
 
-/// A store's life: groups for three shards, snapshots of one or another, upkeep beside it.
+/// Simulates one store session: group commits to three shards, occasional snapshots and concurrent
+/// maintenance.
 async fn life(disk: &SimDisk, known: &RefCell<Known>) -> Result<()> {
     let (wal, _) = open(disk).await?;
     let work = async {
@@ -233,13 +234,13 @@ async fn life(disk: &SimDisk, known: &RefCell<Known>) -> Result<()> {
                 wal.snapshotted(ShardId(shard), sequence);
             }
             if step == 8 {
-                // Quiet: everything is in files, and the WAL gives its room back.
+                // Go idle: snapshot everything and reclaim the WAL's space.
                 known.borrow_mut().snapshotted = [sequence; 3];
                 (0..3).for_each(|shard| wal.snapshotted(ShardId(shard), sequence));
                 wal.rest().await?;
             }
             if step == 13 {
-                // Something is needed still: it is kept.
+                // Some entries are still needed and must be retained.
                 wal.rest().await?;
             }
         }
@@ -289,7 +290,7 @@ fn a_power_cut_at_any_change_loses_no_needed_entry_and_tears_no_group() {
             let invented =
                 found.iter().filter(|entry| entry.0 <= last && !acknowledged.contains(entry)).count();
             assert_eq!(invented, 0, "stopped at change {change}, image {seed}: {found:?}");
-            // Two shards of three are in each group.
+            // Each group contains two of the three shards.
             assert!(found.chunk_by(|a, b| a.0 == b.0).all(|group| group.len() == 2));
             assert!(wal.last_sequence() >= last);
         }
@@ -331,7 +332,7 @@ fn a_full_disk_is_said_and_the_wal_goes_on_by_itself_when_there_is_room() {
         assert_eq!((acknowledged, full), (24, Error::DiskFull { free_bytes: 0 }));
         assert!(wal.check_room().await.is_err());
         assert_eq!(wal.refusal(), None);
-        // Room from outside, or from a snapshot that releases segments.
+        // A snapshot frees space by releasing segments.
         wal.snapshotted(ShardId(1), 20);
         wal.upkeep().await.unwrap();
         assert_eq!(wal.check_room().await, Ok(()));
@@ -365,7 +366,7 @@ fn on_a_real_disk_groups_are_durable_replayed_and_released() {
                 while let Some(group) = replay.next().await.unwrap() {
                     needed += group.entries.len();
                 }
-                // Ten are needed; segments go whole, so some more are there.
+                // Ten entries are needed, but more remain because only whole segments are released.
                 assert!(if life == 0 { needed == 0 } else { (10..80).contains(&needed) }, "{needed} entries");
                 let (wal, report) = replay.finish(0).await.unwrap();
                 assert_eq!(report.damages, []);

@@ -1,6 +1,7 @@
-//! Per shard, which sequences would need replay: they say when a segment may go, and which shard holds it back.
+//! Tracks which sequences of each shard would need replay. This determines when a segment can be released,
+//! and which shard pins it.
 //!
-//! Kept as one span per (shard, segment): segments are released whole, so nothing finer is of use.
+//! One span per shard and segment is enough, because only whole segments are released.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use crate::model::ShardId;
 
 #[derive(Default)]
 pub(super) struct Watermarks {
-    /// Spans of each shard in rising order; no shard has an empty list.
+    /// Each shard's spans in ascending order. No list is empty.
     shards: HashMap<ShardId, VecDeque<Span>>,
 }
 
@@ -21,7 +22,7 @@ struct Span {
 }
 
 impl Watermarks {
-    /// An entry of the shard is durable. Sequences come in rising order.
+    /// Records a durable entry for the shard. Sequences must be passed in ascending order.
     pub(super) fn note(&mut self, shard: ShardId, epoch: u64, sequence: u64) {
         let spans = self.shards.entry(shard).or_default();
         match spans.back_mut() {
@@ -38,7 +39,7 @@ impl Watermarks {
             spans.pop_front();
         }
         match spans.front_mut() {
-            // Its next entry is somewhere behind `through`.
+            // The shard's next entry comes after `through`.
             Some(span) => span.first = span.first.max(through + 1),
             None => {
                 self.shards.remove(&shard);
@@ -50,7 +51,7 @@ impl Watermarks {
         Some(self.shards.get(&shard)?.front()?.first)
     }
 
-    /// The shard with the lowest sequence; of several the lowest id, so that the answer does not depend on a hash.
+    /// Returns the shard with the lowest sequence. Ties go to the lowest id, so the result is deterministic.
     pub(super) fn lowest(&self) -> Option<(ShardId, u64)> {
         let lows = self.shards.iter().filter_map(|(shard, spans)| Some((spans.front()?.first, *shard)));
         lows.min().map(|(first, shard)| (shard, first))
