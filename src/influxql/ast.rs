@@ -1,13 +1,12 @@
-//! The syntax tree of InfluxQL: plain owned values, no behaviour beyond small questions about a node.
+//! The InfluxQL syntax tree: owned values with a few accessors.
 //!
-//! What the tree promises to its readers:
+//! Invariants:
 //!
-//! * It is as written: nothing is resolved, folded or reordered, except that chains of `AND` and of `OR` are balanced
-//!   (both are associative), so that a long list of terms is a shallow tree.
-//! * Its depth is at most [`DEPTH_MAX`] and its size at most [`NODES_MAX`] (the parser refuses more), so walking it
-//!   recursively is safe.
-//! * Names are unescaped text. An empty `database` or `retention_policy` in the text is `None` here.
-//! * `display` writes every node back as text that parses to an equal node.
+//! - The tree mirrors the source text. Nothing is resolved, folded or reordered, except that chains of the
+//!   associative `AND` and `OR` are balanced to keep the tree shallow.
+//! - The parser limits depth to [`DEPTH_MAX`] and size to [`NODES_MAX`], so recursive traversal is safe.
+//! - Names are unescaped. An empty `database` or `retention_policy` is stored as `None`.
+//! - `display` formats every node as text that parses to an equal node.
 
 mod expr;
 
@@ -17,10 +16,10 @@ pub use expr::*;
 
 /// Deepest nesting of expressions and subqueries the parser accepts.
 pub const DEPTH_MAX: usize = 100;
-/// Most expression nodes of one text.
+/// Maximum number of expression nodes in a query.
 pub const NODES_MAX: usize = 100_000;
 
-/// A parsed query text: statements that stood between semicolons.
+/// A parsed query: a list of semicolon-separated statements.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Query {
     pub statements: Vec<Statement>,
@@ -38,7 +37,7 @@ pub enum Statement {
     DropShard {
         id: u64,
     },
-    /// Takes a node out of the cluster.
+    /// Removes a node from the cluster.
     DropServer {
         id: u64,
     },
@@ -140,19 +139,19 @@ pub struct SelectStatement {
     pub fields: Vec<Field>,
     pub target: Option<Target>,
     pub sources: Vec<Source>,
-    /// Shared: it may be long, and statements are copied to fill in their sources.
+    /// Shared because it can be large, and statements are cloned to qualify their sources.
     pub condition: Option<Arc<Expr>>,
     pub dimensions: Vec<Dimension>,
     pub fill: Fill,
-    /// Empty: ascending by time.
+    /// Empty means ascending by time.
     pub sort_fields: Vec<SortField>,
     /// Rows per series; 0 is no limit.
     pub limit: u64,
     pub offset: u64,
-    /// Series; 0 is no limit.
+    /// Maximum number of series; 0 is no limit.
     pub slimit: u64,
     pub soffset: u64,
-    /// The name in `tz('…')`; known to be a time zone.
+    /// The time zone in `tz('…')`, validated by the parser.
     pub time_zone: Option<String>,
 }
 
@@ -171,7 +170,7 @@ pub struct Dimension {
 /// `INTO`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Target {
-    /// Its name is `Name` or `BackReference`, never a regex.
+    /// The name is `Name` or `BackReference`, never a regex.
     pub measurement: Measurement,
 }
 
@@ -197,7 +196,7 @@ pub enum MeasurementName {
     BackReference,
 }
 
-/// What empty windows show. `fill(null)`, the default, is not distinguishable from no fill.
+/// The value for empty windows. `fill(null)` is the default, and is indistinguishable from no fill clause.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub enum Fill {
     #[default]
@@ -209,7 +208,7 @@ pub enum Fill {
     Linear,
 }
 
-/// One item of ORDER BY. No name stands for time.
+/// One item of ORDER BY. A missing name means time.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SortField {
     pub name: Option<String>,
@@ -225,9 +224,9 @@ pub struct ExplainStatement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExplainKind {
     Plan,
-    /// Executes the query too.
+    /// Also executes the query.
     Analyze,
-    /// Our own: what the query would read and hold.
+    /// Tidemark extension that estimates the query's reads and memory use.
     Estimate,
 }
 
@@ -332,23 +331,24 @@ pub enum CardinalityOf {
     FieldKey,
 }
 
-// ---------------------------------------------------------------------------------------------------- changes
+// --------------------------------------------------------------------------------------------------- changes
 
-/// `DELETE [FROM m] [WHERE c]`. At least one of the two is there; sources are measurements without qualifiers.
+/// `DELETE [FROM m] [WHERE c]`. At least one clause is present, and sources are unqualified measurements.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DeleteStatement {
     pub sources: Vec<Source>,
     pub condition: Option<Expr>,
 }
 
-/// `DROP SERIES [FROM m] [WHERE c]`, as [`DeleteStatement`].
+/// `DROP SERIES [FROM m] [WHERE c]`, with the same constraints as [`DeleteStatement`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct DropSeriesStatement {
     pub sources: Vec<Source>,
     pub condition: Option<Expr>,
 }
 
-/// Durations in nanoseconds; 0 is infinite for a retention duration and "choose" for a shard duration.
+/// Durations are in nanoseconds. 0 means infinite for a retention duration, and automatic for a shard
+/// duration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateDatabase {
     pub name: String,
@@ -431,7 +431,7 @@ pub enum Privilege {
 }
 
 impl Privilege {
-    /// As SHOW GRANTS and error texts say it.
+    /// Returns the name used in SHOW GRANTS and error messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "NO PRIVILEGES",
@@ -442,14 +442,14 @@ impl Privilege {
     }
 }
 
-// ---------------------------------------------------------------------------------------------------- questions
+// ------------------------------------------------------------------------------------------------- accessors
 
 impl SelectStatement {
     pub fn ascending(&self) -> bool {
         self.sort_fields.first().is_none_or(|field| field.ascending)
     }
 
-    /// The interval of `GROUP BY time(interval)` in nanoseconds; `None` when there is none or it is 0.
+    /// Returns the `GROUP BY time(interval)` interval in nanoseconds, or `None` if it is absent or 0.
     pub fn group_by_interval(&self) -> Result<Option<i64>, &'static str> {
         for dimension in &self.dimensions {
             let Expr::Call(call) = &dimension.expr else { continue };
@@ -466,7 +466,7 @@ impl SelectStatement {
         Ok(None)
     }
 
-    /// Whether no field calls a function.
+    /// Returns whether the fields contain no function calls.
     pub fn is_raw(&self) -> bool {
         let mut raw = true;
         for field in &self.fields {

@@ -1,7 +1,7 @@
-//! The canonical text of every node, which parses back to an equal node.
+//! Formats syntax nodes as canonical text that parses back to an equal node.
 //!
-//! It is InfluxDB's text where that is faithful. It differs where InfluxDB's loses something: numbers keep all their
-//! digits (at least three after the point). Passwords of users and URLs are never shown.
+//! The output matches InfluxDB's except where that loses information: numbers keep all their digits, with at
+//! least three decimals. Passwords of users and URLs are always redacted.
 
 use std::fmt::{Display, Formatter, Result, Write};
 
@@ -11,14 +11,14 @@ use super::redact::redact_url;
 use super::scanner::{is_name_char, is_name_start};
 use super::token::Token;
 
-/// A name as it must be written: in double quotes if it is no plain name or a keyword.
+/// Double-quotes `name` if it is a keyword or not a bare identifier.
 pub fn quote_ident(name: &str) -> String {
     let plain =
         name.starts_with(is_name_start) && name.chars().all(is_name_char) && Token::keyword(name).is_none();
     if plain { name.to_string() } else { quoted(name, '"') }
 }
 
-/// Text in single quotes.
+/// Returns `text` as a single-quoted string literal.
 pub fn quote_string(text: &str) -> String {
     quoted(text, '\'')
 }
@@ -41,7 +41,7 @@ fn quoted(text: &str, quote: char) -> String {
     out
 }
 
-/// A qualified name with all parts before the last quoted.
+/// Formats a qualified name, quoting every segment before the last.
 pub(super) fn quote_segments(segments: &[String]) -> String {
     let last = segments.len().saturating_sub(1);
     let quote = |(at, segment): (usize, &String)| match segment.as_str() {
@@ -379,7 +379,7 @@ impl Display for Expr {
     }
 }
 
-/// `2006-01-02T15:04:05.999999999Z` with as many digits as needed.
+/// Formats a timestamp as `2006-01-02T15:04:05.999999999Z`, without trailing zeros in the fraction.
 pub fn rfc3339(nanoseconds: i64) -> String {
     let time = chrono::DateTime::from_timestamp_nanos(nanoseconds);
     let whole = time.format("%Y-%m-%dT%H:%M:%S").to_string();
@@ -455,7 +455,7 @@ impl Display for ShowCardinality {
     }
 }
 
-/// Durations of databases are printed as Go does, as long as that can be read back.
+/// Formats a CREATE DATABASE duration in Go's style if the result can be parsed back.
 fn database_duration(nanoseconds: i64) -> String {
     if nanoseconds % SECOND == 0 { format_duration_go(nanoseconds) } else { format_duration(nanoseconds) }
 }
@@ -471,7 +471,7 @@ impl Display for CreateDatabase {
         if let Some(replication) = policy.replication {
             write!(f, " REPLICATION {replication}")?;
         }
-        // A WITH must be followed by something, if only by what was a zero.
+        // WITH needs at least one option, so print a zero shard duration if there is no other.
         let alone = policy.duration.is_none() && policy.replication.is_none() && policy.name.is_none();
         if policy.shard_duration > 0 || alone {
             write!(f, " SHARD DURATION {}", database_duration(policy.shard_duration))?;

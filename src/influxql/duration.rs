@@ -1,4 +1,4 @@
-//! Durations as InfluxQL writes them: `1h30m`, `10s`, `4u`.
+//! Parses and formats InfluxQL durations such as `1h30m`, `10s` and `4u`.
 
 pub const MICROSECOND: i64 = 1_000;
 pub const MILLISECOND: i64 = 1_000 * MICROSECOND;
@@ -10,7 +10,7 @@ pub const WEEK: i64 = 7 * DAY;
 
 const INVALID: &str = "invalid duration";
 
-/// Nanoseconds of a duration text. The error is InfluxDB's wording.
+/// Parses a duration into nanoseconds. Error messages match InfluxDB's.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -34,7 +34,7 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     Ok(if negative { -total } else { total })
 }
 
-/// Two-letter units first.
+/// Two-letter units come first so that `ms` is not read as `m`.
 const UNITS: [(&str, i64); 9] = [
     ("ns", 1),
     ("ms", MILLISECOND),
@@ -47,7 +47,7 @@ const UNITS: [(&str, i64); 9] = [
     ("w", WEEK),
 ];
 
-/// In the greatest unit that leaves no rest: `90m`, `2w`, `0s`.
+/// Formats a duration in the largest unit that divides it evenly: `90m`, `2w`, `0s`.
 pub fn format_duration(nanoseconds: i64) -> String {
     if nanoseconds == 0 {
         return "0s".into();
@@ -69,7 +69,8 @@ pub fn format_duration(nanoseconds: i64) -> String {
     format!("{nanoseconds}ns")
 }
 
-/// As Go prints durations, which SHOW RETENTION POLICIES and SHOW QUERIES do: `168h0m0s`, `1m30s`, `1.5ms`, `0s`.
+/// Formats a duration as Go does, for SHOW RETENTION POLICIES and SHOW QUERIES: `168h0m0s`, `1m30s`, `1.5ms`,
+/// `0s`.
 pub fn format_duration_go(nanoseconds: i64) -> String {
     let sign = if nanoseconds < 0 { "-" } else { "" };
     let total = nanoseconds.unsigned_abs();

@@ -1,14 +1,15 @@
-//! Why a text is not InfluxQL, in InfluxDB's wording. Clients see `error parsing query: ` before it.
+//! Parse errors, worded as in InfluxDB. Clients see them prefixed with `error parsing query: `.
 
 use super::redact::{REDACTED, redact_url};
 use super::token::{Lexeme, Position};
 
-/// Bytes of an error text, about. Statements may have megabytes, and some errors repeat what they are about.
+/// Approximate length limit of an error message. Some errors quote the statement, which can be megabytes
+/// long.
 const TEXT_BYTES_MAX: usize = 1_000;
 
 const FOUND: &str = "found ";
 
-/// A text for an error, cut where it would say no more than its beginning does.
+/// Truncates text that is too long for an error message, and appends an ellipsis.
 pub fn shortened(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
@@ -36,7 +37,7 @@ impl ParseError {
     /// Hides the token that the message quotes if it is at one of these positions.
     pub(super) fn without_secrets(mut self, secrets: &[Position]) -> Self {
         if let Some((_, length)) = self.found.take().filter(|(position, _)| secrets.contains(position)) {
-            // A long message was cut within the quotation.
+            // A long message may have been truncated inside the quotation.
             let rest = self.message.get(FOUND.len() + length..).filter(|rest| rest.starts_with(", expected"));
             self.message = format!("{FOUND}{REDACTED}{}", rest.unwrap_or_default());
         }

@@ -1,9 +1,11 @@
-//! A statement's text without its literals: what statements have in common that differ in a host or an hour.
+//! Strips literals from statements, so that those differing only in values such as a host or time can be
+//! grouped.
 
 use super::scanner::Scanner;
 use super::token::Token;
 
-/// The text with `?` in place of every text, number and duration. Of a text that is cut short the rest counts as one.
+/// Replaces every string, number and duration with `?`. An unterminated string extends to the end of the
+/// text.
 pub fn without_literals(text: &str) -> String {
     let mut scanner = Scanner::new(text);
     let mut out = String::with_capacity(text.len());

@@ -1,8 +1,9 @@
-//! The language alone: tokens, syntax tree, parser, display. No engine or meta types.
+//! The InfluxQL language: tokens, syntax tree, parser and formatter. Does not depend on engine or metadata
+//! types.
 //!
-//! Text goes through [`scanner`] (characters to tokens) and [`parser`] (tokens to the tree of [`ast`]); [`display`]
-//! writes the tree as text again. [`regex`] is what regular expressions mean, [`redact`] keeps passwords out of logs,
-//! [`spans`] tells an editor what each piece of a text is. [`resolve`] applies a request's default names.
+//! [`scanner`] turns text into tokens, [`parser`] builds the [`ast`], and [`display`] formats it as text
+//! again. [`regex`] compiles regular expressions, [`redact`] keeps passwords out of logs, [`spans`]
+//! classifies text for editors, and [`resolve`] applies a request's default names.
 
 pub mod ast;
 pub mod display;
@@ -30,12 +31,13 @@ pub use parser::{parse_expr, parse_query, parse_statement};
 pub use redact::{REDACTED, has_secret_clause, redact_passwords, redact_url};
 pub use resolve::{NAME_BYTES_MAX, ResolvedStatement, bounded_name};
 
-/// For fuzzing: any text is parsed or refused, and what is parsed is written as text that parses to the same.
+/// Fuzz target. Checks that parsing never panics, and that parsed statements survive a display and parse
+/// round trip.
 pub fn fuzz(text: &str) {
     let _ = redact_passwords(text);
     let Ok(query) = parse_query(text, &Parameters::new()) else { return };
     for statement in &query.statements {
-        // Passwords are not written, and a pattern with a line break has no literal.
+        // Statements with redacted passwords cannot round-trip.
         let hidden = match statement {
             Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
             Statement::CreateSubscription(create) => {
@@ -48,7 +50,7 @@ pub fn fuzz(text: &str) {
             assert_eq!(
                 parse_statement(&text).as_ref(),
                 Ok(statement),
-                "BUG: {text:?} reads as another statement"
+                "BUG: {text:?} parses as a different statement"
             );
         }
     }

@@ -1,7 +1,7 @@
-//! Bound parameters: values that stand for `$name` in a query text.
+//! Bound parameters: the values substituted for `$name` in a query.
 //!
-//! A parameter becomes a token, so it can stand wherever such a token can, and can never change what the rest of the
-//! text means.
+//! Each parameter becomes a single token. It is valid wherever that token is, and cannot change the meaning
+//! of the rest of the query.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +18,14 @@ pub enum Parameter {
     Boolean(bool),
     Identifier(String),
     Regex(String),
-    /// As it is written: `10s`.
+    /// A duration literal such as `10s`.
     Duration(String),
-    /// A value of no use; the text is the error that is reported where it is used.
+    /// An invalid value, with the error to report if it is used.
     Invalid(String),
 }
 
 impl Parameter {
-    /// The object form `{kind: value}`, with `value` as it came: a string, number or boolean.
+    /// Converts the object form `{kind: value}`. `value` is the JSON string, number or boolean.
     pub fn typed(kind: &str, value: Self) -> Self {
         let type_name = value.go_type();
         let wrong = |what: &str| Self::Invalid(format!("{what}, got {type_name}"));
@@ -60,7 +60,7 @@ impl Parameter {
         }
     }
 
-    /// The token this stands for and its text. Negative numbers come as one token.
+    /// Returns the parameter's token and text. A negative number is a single token.
     pub(super) fn token(&self) -> (Token, String) {
         match self {
             Self::String(text) => (Token::String, text.clone()),

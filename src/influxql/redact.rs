@@ -1,7 +1,8 @@
 //! Removes passwords from query text and URLs before they reach a log, an error or a history file.
 //!
-//! The text may be malformed: a typing error next to a password must not reveal it. Where the end of a secret is
-//! uncertain, more is hidden. A parsed statement needs none of this, because its `Display` prints no secrets.
+//! The text may be malformed: a typing error next to a password must not reveal it. Where the end of a secret
+//! is uncertain, more is hidden. A parsed statement needs none of this, because its `Display` prints no
+//! secrets.
 
 use std::ops::Range;
 
@@ -9,11 +10,11 @@ use super::scanner::{Scanner, is_name_char};
 use super::spans::{Span, SpanKind, spans};
 use super::token::Token;
 
-/// What is shown in place of a secret.
+/// The placeholder for a secret.
 pub const REDACTED: &str = "[REDACTED]";
 
-/// The longest text that is split into tokens, which takes about a millisecond. In a longer one, everything that
-/// follows the first possible secret is hidden.
+/// The longest text that is split into tokens, which takes about a millisecond. In a longer one, everything
+/// that follows the first possible secret is hidden.
 const SCANNED_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
@@ -34,7 +35,8 @@ pub fn redact_passwords(text: &str) -> String {
     replaced(text, secrets)
 }
 
-/// Returns the URL with [`REDACTED`] in place of its password and of its `p` parameter. The URL may be invalid.
+/// Returns the URL with [`REDACTED`] in place of its password and of its `p` parameter. The URL may be
+/// invalid.
 pub fn redact_url(url: &str) -> String {
     replaced(url, in_url(url, 0..url.len()))
 }
@@ -71,8 +73,8 @@ fn in_url(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
     let rest = &text[start..url.end];
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    // Otherwise the authority may have ended at an unescaped `/`, `?` or `#` of the password: `me:12` looks like a
-    // host and a port.
+    // Otherwise the authority may have ended at an unescaped `/`, `?` or `#` of the password: `me:12` looks
+    // like a host and a port.
     let is_complete = !authority.contains([':', '@']) || (has_port && authority.contains(['@', '[']));
     let mut secrets = Vec::new();
     if let Some(end) = if is_complete { authority.rfind('@') } else { rest.rfind('@') } {
@@ -91,7 +93,8 @@ fn in_url(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Finds the secrets of all URLs with a scheme. A quoted URL ends at its closing quote, any other at white space.
+/// Finds the secrets of all URLs with a scheme. A quoted URL ends at its closing quote, any other at white
+/// space.
 fn in_urls(text: &str) -> Vec<Range<usize>> {
     let (mut secrets, mut at) = (Vec::new(), 0);
     while let Some(found) = text[at..].find("://").map(|found| at + found) {
@@ -125,8 +128,8 @@ fn in_destinations(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Finds the quoted values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are passwords
-/// even if the keyword `PASSWORD` is misspelled or missing.
+/// Finds the quoted values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are
+/// passwords even if the keyword `PASSWORD` is misspelled or missing.
 fn in_user_statements(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets = Vec::new();
     for statement in spans.split(|span| span.kind == SpanKind::Semicolon) {
@@ -151,8 +154,8 @@ fn in_user_statements(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Finds what follows the keyword `PASSWORD`. After `WITH` or `SET` the word also counts inside a comment or a
-/// string, because a stray quote may have opened that string.
+/// Finds the values after the keyword `PASSWORD`. After `WITH` or `SET`, the word also counts inside a
+/// comment or a string, because a stray quote may have opened that string.
 fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets: Vec<Range<usize>> = Vec::new();
     for (start, word) in lower.match_indices("password") {
@@ -174,8 +177,8 @@ fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> 
     secrets
 }
 
-/// Returns the range of the password in `[FOR name] [=] 'password'`. Unless that is a well-formed string at the
-/// end of its clause, the range extends to the end of the text.
+/// Returns the range of the password in `[FOR name] [=] 'password'`. Unless that is a well-formed string at
+/// the end of its clause, the range extends to the end of the text.
 fn password_at(text: &str) -> Range<usize> {
     let mut scanner = Scanner::new(text);
     let mut next = || loop {
@@ -232,7 +235,7 @@ mod tests {
     #[test]
     fn urls_and_malformed_statements_lose_their_secrets() {
         let create = "CREATE SUBSCRIPTION s ON d.r DESTINATIONS ALL";
-        // The secret stands between the two parts.
+        // Each case is the prefix, the secret and the suffix.
         for (before, secret, after) in [
             (&*format!("{create} 'udp://h:1', 'http://me:"), "a b\\'c", "@h:2'; SHOW USERS"),
             (&format!("{create} 'me:"), "x", "@h:2'"),

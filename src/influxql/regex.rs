@@ -1,34 +1,35 @@
-//! InfluxDB's regular expressions (Go's RE2 syntax) as ours.
+//! Compiles InfluxDB's regular expressions (Go's RE2 syntax) with the `regex` crate.
 //!
-//! Both are linear-time and nearly the same language. [`translate`] rewrites what the two read differently:
+//! Both engines run in linear time and accept nearly the same syntax. [`translate`] handles the differences:
 //!
-//! * inside `[…]` our engine knows nested classes and the operators `&&`, `--`, `~~`; Go takes them as characters;
-//! * a `{` that is no repetition is a character in Go;
-//! * `\d \w \s \b` are ASCII in Go;
-//! * `\<` and `\>` are characters in Go, `\Q…\E` quotes.
+//! - Inside `[…]`, the crate supports nested classes and the operators `&&`, `--` and `~~`. Go treats them as
+//!   literals.
+//! - In Go, a `{` that does not start a repetition is a literal.
+//! - In Go, `\d \w \s \b` are ASCII-only.
+//! - In Go, `\<` and `\>` are literals, and `\Q…\E` quotes text.
 //!
-//! A pattern that cannot be read gives Go's error text for the usual mistakes.
+//! Common syntax errors are reported with Go's messages.
 
 use std::collections::HashSet;
 
 use super::ast::Regex;
 
-/// Most bytes a short compiled pattern may take. Go's limit on repetitions keeps honest patterns far below.
+/// Compiled size limit for a short pattern. Go's repetition limit keeps realistic patterns far below it.
 const REGEX_BYTES_MAX: usize = 1 << 20;
-/// A long one has more in it: so many bytes for each of its own, and this many in all.
+/// Long patterns may use this many compiled bytes per pattern byte, up to `LONG_REGEX_BYTES_MAX`.
 const REGEX_BYTES_PER_BYTE: usize = 250;
 const LONG_REGEX_BYTES_MAX: usize = 10 << 20;
 
-/// A regular expression ready to be asked.
+/// A compiled regular expression.
 #[derive(Debug)]
 pub enum Pattern {
-    /// One that names whole texts alone.
+    /// A pattern that only matches a fixed set of complete strings.
     Texts(HashSet<Vec<u8>>),
     Regex(regex::bytes::Regex),
 }
 
 impl Pattern {
-    /// Unanchored search over bytes.
+    /// Returns whether the pattern matches anywhere in `text`.
     pub fn is_match(&self, text: &[u8]) -> bool {
         match self {
             Self::Texts(texts) => texts.contains(text),
@@ -38,7 +39,7 @@ impl Pattern {
 }
 
 impl Regex {
-    /// The pattern in our engine's syntax; this, not `pattern`, is what compiles and travels in scan requests.
+    /// Returns the pattern in the `regex` crate's syntax. This form is compiled and sent in scan requests.
     pub fn translated(&self) -> String {
         translate(&self.pattern)
     }
@@ -47,14 +48,14 @@ impl Regex {
         compile(&self.pattern)
     }
 
-    /// The texts it stands for, where it is a list of whole ones: `^(a|b\.c)$`. So dashboards write the values chosen of a
-    /// variable, which may be thousands.
+    /// Returns the alternatives if the pattern is an anchored list of literals, such as `^(a|b\.c)$`.
+    /// Dashboards send the selected values of a variable in this form, sometimes thousands of them.
     pub fn texts(&self) -> Option<Vec<String>> {
         texts(&self.pattern)
     }
 }
 
-/// Compiles a pattern of InfluxQL. The error is worded as Go does.
+/// Compiles an InfluxQL pattern. Error messages match Go's.
 pub fn compile(pattern: &str) -> Result<Pattern, String> {
     if let Some(texts) = texts(pattern) {
         return Ok(Pattern::Texts(texts.into_iter().map(String::into_bytes).collect()));
@@ -93,7 +94,7 @@ fn translate(pattern: &str) -> String {
     let mut out = String::with_capacity(pattern.len() + 8);
     let mut rest = pattern;
     let mut in_class = false;
-    // A `]` directly after `[` or `[^` is a character.
+    // A `]` directly after `[` or `[^` is a literal.
     let mut class_is_empty = false;
     while let Some(char) = rest.chars().next() {
         let tail = &rest[char.len_utf8()..];
@@ -169,7 +170,7 @@ fn translate(pattern: &str) -> String {
     out
 }
 
-/// `{n}`, `{n,}` or `{n,m}`.
+/// Returns whether `text` starts with `{n}`, `{n,}` or `{n,m}`.
 fn is_repetition(text: &str) -> bool {
     let Some(end) = text.find('}') else { return false };
     let inside = &text[1..end];
@@ -177,7 +178,7 @@ fn is_repetition(text: &str) -> bool {
     !low.is_empty() && low.bytes().chain(high.bytes()).all(|byte| byte.is_ascii_digit())
 }
 
-/// Go's words for the usual mistakes; our engine's own for the rest.
+/// Returns Go's message for common syntax errors, and the `regex` crate's message otherwise.
 fn explain(pattern: &str, error: &regex::Error) -> String {
     let regex::Error::Syntax(text) = error else {
         return format!("expression too large: `{pattern}`");

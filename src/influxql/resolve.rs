@@ -1,15 +1,16 @@
 //! Applies a request's default database and retention policy to a statement.
 //!
-//! This is the only place where that happens. Authorization and execution both take the [`ResolvedStatement`],
-//! so they cannot disagree about which database a name means. Resolution reads no metadata: a resolved name need
-//! not exist.
+//! This is the only place where that happens. Authorization and execution both take the
+//! [`ResolvedStatement`], so they cannot disagree about which database a name means. Resolution reads no
+//! metadata: a resolved name need not exist.
 
 use super::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
 
 /// The longest name of a database or a retention policy, as in InfluxDB.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// Cuts a name that is too long to exist, so that copies of it stay small. The result is still too long to exist.
+/// Truncates an overlong name so that copies of it stay small. The result still exceeds the limit, so it
+/// cannot match an existing name.
 pub fn bounded_name(name: &str) -> &str {
     &name[..name.ceil_char_boundary(name.len().min(NAME_BYTES_MAX + 1))]
 }
@@ -41,9 +42,9 @@ impl ResolvedStatement {
 
     /// Returns the statement to authorize and execute.
     ///
-    /// A measurement that may lie in any database names its database, unless neither the statement nor the
-    /// request has one. All other measurements have no qualifiers and lie in [`database`](Self::database). A
-    /// measurement without a retention policy lies in its database's default one.
+    /// A measurement that can be in any database is qualified with its database, unless neither the statement
+    /// nor the request has one. All other measurements are unqualified and belong to
+    /// [`database`](Self::database). A measurement without a retention policy uses its database's default.
     pub fn statement(&self) -> &Statement {
         &self.statement
     }

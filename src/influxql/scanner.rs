@@ -1,10 +1,10 @@
-//! Characters to tokens.
+//! The InfluxQL lexer.
 //!
-//! Clients compare error texts, so positions follow InfluxDB's to the character, including two habits of it:
+//! Clients compare error messages, so positions match InfluxDB's exactly, including two quirks:
 //!
-//! * The end of the text stands one place further once it has been read: a name or a blank at the end reads past
-//!   itself and so moves it, a quoted name or an operator does not.
-//! * A string's position, and a regex's, is that of the character before it.
+//! - The position of EOF advances by one after EOF is first read. A trailing identifier or whitespace reads
+//!   ahead and advances it, but a quoted identifier or an operator does not.
+//! - A string or regex has the position of the character before it.
 //!
 //! `\r` and `\r\n` count as `\n`.
 
@@ -13,9 +13,9 @@ use super::token::{Lexeme, Position, Token};
 pub struct Scanner<'a> {
     text: &'a str,
     at: usize,
-    /// Of the next character.
+    /// Position of the next character.
     position: Position,
-    /// Of the last character read.
+    /// Position of the last character read.
     last: Position,
     end_was_read: bool,
 }
@@ -25,7 +25,7 @@ impl<'a> Scanner<'a> {
         Self { text, at: 0, position: Position::default(), last: Position::default(), end_was_read: false }
     }
 
-    /// Bytes of the text that have been read.
+    /// Returns the number of bytes consumed.
     pub fn offset(&self) -> usize {
         self.at
     }
@@ -35,12 +35,12 @@ impl<'a> Scanner<'a> {
         Some(if char == '\r' { '\n' } else { char })
     }
 
-    /// The rest begins with this text.
+    /// Returns whether the remaining input starts with `text`.
     pub fn at_text(&self, text: &str) -> bool {
         self.text[self.at..].starts_with(text)
     }
 
-    /// Reads a character; `None` is the end, whose first reading moves the position.
+    /// Consumes a character. Returns `None` at EOF, and advances the position the first time it does.
     pub fn read(&mut self) -> Option<char> {
         self.last = self.position;
         let Some(char) = self.peek() else {
@@ -104,7 +104,7 @@ impl<'a> Scanner<'a> {
         Lexeme { token, position, text: String::new() }
     }
 
-    /// After `char` was read. `None`: not a token.
+    /// Scans the operator that starts with the consumed `char`. Returns `None` if there is none.
     fn scan_operator(&mut self, char: char) -> Option<Token> {
         Some(match char {
             '+' => Token::Add,
@@ -171,7 +171,8 @@ impl<'a> Scanner<'a> {
         Lexeme { token: Token::Space, position, text }
     }
 
-    /// A name, or with `keywords` a keyword. A quoted part ends the name and is all of it.
+    /// Scans an identifier, or a keyword if `keywords` is set. A quoted part ends the identifier and replaces
+    /// any text before it.
     fn scan_name(&mut self, keywords: bool) -> Lexeme {
         let position = self.position;
         let mut text = String::new();
@@ -201,7 +202,7 @@ impl<'a> Scanner<'a> {
         Lexeme { token: Token::Ident, position, text }
     }
 
-    /// A string in whatever quotes the next character is.
+    /// Scans a string delimited by the next character.
     fn scan_string(&mut self) -> Lexeme {
         let position = self.last;
         let ending = self.read();
@@ -226,7 +227,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// An integer, a number with a point, or a duration, which is digits followed by letters.
+    /// Scans an integer, a decimal number or a duration (digits followed by letters).
     fn scan_number(&mut self) -> Lexeme {
         let position = self.position;
         let mut text = String::new();
@@ -252,8 +253,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// A regex; the next character is expected to be its opening slash. `\/` stands for a slash, all else is left
-    /// to the regex.
+    /// Scans a regex, starting at its opening slash. Unescapes `\/` and leaves other escapes unchanged.
     pub fn scan_regex(&mut self) -> Lexeme {
         let position = self.last;
         let bad = Lexeme { token: Token::BadRegex, position, text: String::new() };

@@ -1,6 +1,6 @@
-//! What each piece of a text is, for editors: colours, completion, and where a statement ends.
+//! Classifies text for editors: syntax highlighting, completion and statement boundaries.
 //!
-//! Every byte belongs to exactly one span, in order. Any text has spans, also one that is no InfluxQL.
+//! Spans are ordered, and every byte belongs to exactly one. Invalid InfluxQL also produces spans.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ pub enum SpanKind {
     Semicolon,
     Comment,
     Space,
-    /// A string that is not closed, or a character of no token.
+    /// An unterminated string or an illegal character.
     Bad,
 }
 
@@ -30,7 +30,7 @@ pub struct Span {
     pub kind: SpanKind,
 }
 
-/// The spans of a text.
+/// Splits `text` into spans.
 pub fn spans(text: &str) -> Vec<Span> {
     let mut scanner = Scanner::new(text);
     let mut found = Vec::new();
@@ -54,12 +54,12 @@ pub fn spans(text: &str) -> Vec<Span> {
     }
 }
 
-/// Every word with a meaning of its own, in upper case.
+/// Returns all keywords in upper case.
 pub fn keywords() -> impl Iterator<Item = &'static str> {
     KEYWORDS.iter().map(|&(name, _)| name)
 }
 
-/// After these a slash begins a regex rather than divides.
+/// Returns whether a slash after `token` starts a regex rather than a division.
 fn begins_regex(token: Token) -> bool {
     matches!(
         token,

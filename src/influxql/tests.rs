@@ -1,10 +1,10 @@
-//! The language against recorded expectations, and against itself.
+//! Parser tests: recorded InfluxDB results and round-trip properties.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// Parameters as the conformance data writes them: JSON values, or objects of one key.
+/// Converts parameters from the conformance data, where each is a JSON scalar or a single-key object.
 fn parameters(json: &serde_json::Value) -> Parameters {
     fn scalar(value: &serde_json::Value) -> Parameter {
         match value {
@@ -25,7 +25,7 @@ fn parameters(json: &serde_json::Value) -> Parameters {
     object.iter().map(|(name, value)| (name.clone(), bind(value))).collect()
 }
 
-/// Every recorded case: the same canonical text, or the same error. Needs the folder of recorded cases.
+/// Checks that each recorded case produces the same canonical text or error. Requires the conformance data.
 #[test]
 #[ignore = "needs the conformance data: scripts/conformance"]
 fn recorded_cases_are_answered_alike() {
@@ -66,7 +66,7 @@ fn error(text: &str) -> String {
     }
 }
 
-/// Recorded from influxd 1.6.7 for texts the shared cases do not have.
+/// Recorded from influxd 1.6.7, for inputs that the conformance data does not cover.
 #[test]
 fn errors_name_what_influxdb_names() {
     let cases = [
@@ -175,7 +175,8 @@ fn an_error_hides_a_password_whose_keyword_is_missing() {
     }
 }
 
-/// Texts made to exhaust a parser's stack or memory are refused, or parsed in bounds; on a small stack.
+/// Inputs designed to exhaust the stack or memory are rejected or parsed within limits. Runs on a small
+/// stack.
 #[test]
 fn hostile_texts_are_refused_in_bounds() {
     let run = || {
@@ -208,10 +209,10 @@ fn hostile_texts_are_refused_in_bounds() {
         .expect("no overflow");
 }
 
-// ------------------------------------------------------------------------------------------------ generated texts
+// ------------------------------------------------------------------------------------------- generated texts
 
-/// Any text made of InfluxQL's own words and signs.
-fn wordy_text() -> impl Strategy<Value = String> {
+/// Generates arbitrary sequences of InfluxQL tokens.
+fn token_sequence() -> impl Strategy<Value = String> {
     let word = prop::sample::select(vec![
         "SELECT",
         "FROM",
@@ -382,22 +383,22 @@ fn statement() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn any_text_is_parsed_or_refused(text in "\\PC*") {
+    fn arbitrary_text_is_parsed_or_rejected(text in "\\PC*") {
         fuzz(&text);
     }
 
     #[test]
-    fn any_text_of_our_words_is_parsed_or_refused(text in wordy_text()) {
+    fn token_sequence_is_parsed_or_rejected(text in token_sequence()) {
         fuzz(&text);
     }
 
     #[test]
-    fn a_name_reads_back(name in name()) {
+    fn quoted_identifier_round_trips(name in name()) {
         prop_assert_eq!(parse_expr(&quote_ident(&name)), Ok(Expr::var(name)));
     }
 
     #[test]
-    fn a_displayed_statement_reads_back(text in statement()) {
+    fn displayed_statement_round_trips(text in statement()) {
         match parse_query(&text, &Parameters::new()) {
             Ok(_) => fuzz(&text),
             // A random number may be out of range; everything else must parse.

@@ -1,27 +1,28 @@
-//! The tokens of InfluxQL and the names error texts give them.
+//! InfluxQL tokens and their names in error messages.
 
 use std::sync::LazyLock;
 
 use super::ast::BinaryOp;
 
-/// Where a character stands: both counted from 0; texts show them from 1.
+/// A zero-based line and column. Error messages show them one-based.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Position {
     pub line: u32,
     pub char: u32,
 }
 
-/// A token with what it stood for in the text.
+/// A token with its position and text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Lexeme {
     pub token: Token,
     pub position: Position,
-    /// The unescaped content of names, strings, numbers, durations and regexes; empty for keywords and operators.
+    /// The unescaped content of names, strings, numbers, durations and regexes; empty for keywords and
+    /// operators.
     pub text: String,
 }
 
 impl Lexeme {
-    /// What `found …` says.
+    /// Returns the text that follows `found` in an error message.
     pub fn found(&self) -> &str {
         if self.text.is_empty() { self.token.name() } else { &self.text }
     }
@@ -173,7 +174,7 @@ tokens! {
 }
 
 impl Token {
-    /// The keyword `word` is, in any case.
+    /// Looks up a keyword, ignoring case.
     pub fn keyword(word: &str) -> Option<Self> {
         static BY_NAME: LazyLock<Vec<(&str, Token)>> = LazyLock::new(|| {
             let mut keywords = KEYWORDS.to_vec();

@@ -1,4 +1,4 @@
-//! Expressions: what stands between the words of a statement.
+//! Expression nodes of the syntax tree.
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
@@ -13,14 +13,14 @@ pub enum Expr {
     Distinct(String),
     Number(f64),
     Integer(i64),
-    /// An integer above the greatest of `i64`.
+    /// An integer greater than `i64::MAX`.
     Unsigned(u64),
-    /// Single-quoted text; next to `time` it may stand for a timestamp.
+    /// A single-quoted string. When compared with `time`, it may be a timestamp.
     String(String),
     Boolean(bool),
     /// Nanoseconds.
     Duration(i64),
-    /// Nanoseconds since 1970; never parsed, made by rewrites only.
+    /// Nanoseconds since the Unix epoch. Produced only by rewrites, never by the parser.
     Time(i64),
 }
 
@@ -28,7 +28,7 @@ pub enum Expr {
 pub struct VarRef {
     /// Qualified names keep their dots: `a.b`.
     pub name: String,
-    /// After `::`.
+    /// The type cast after `::`.
     pub data_type: Option<DataType>,
 }
 
@@ -68,7 +68,7 @@ pub enum BinaryOp {
     BitAnd,
 }
 
-/// A pattern in InfluxDB's (RE2) syntax, without the slashes; known to compile.
+/// A pattern in InfluxDB's (RE2) syntax, without the slashes. The parser has checked that it compiles.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Regex {
     pub pattern: String,
@@ -82,7 +82,7 @@ pub enum WildcardKind {
     Tag,
 }
 
-/// What may stand after `::`.
+/// The type in a `::` cast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DataType {
     Float,
@@ -96,7 +96,7 @@ pub enum DataType {
 }
 
 impl BinaryOp {
-    /// 1 (`OR`) to 5 (`*`); a greater one binds tighter.
+    /// Returns the precedence, from 1 (`OR`) to 5 (`*`). Higher values bind tighter.
     pub fn precedence(self) -> u8 {
         match self {
             Self::Or => 1,
@@ -122,7 +122,7 @@ impl BinaryOp {
         matches!(self, Self::Matches | Self::NotMatches)
     }
 
-    /// As it is written.
+    /// Returns the operator's InfluxQL spelling.
     pub fn symbol(self) -> &'static str {
         match self {
             Self::Or => "OR",
@@ -148,7 +148,7 @@ impl BinaryOp {
 }
 
 impl DataType {
-    /// As it is written after `::`.
+    /// Returns the type's spelling after `::`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Float => "float",
@@ -167,7 +167,7 @@ impl VarRef {
         Self { name: name.into(), data_type: None }
     }
 
-    /// InfluxQL's `time` is found in any case.
+    /// Returns whether this refers to `time`, ignoring case.
     pub fn is_time(&self) -> bool {
         self.name.eq_ignore_ascii_case("time")
     }
@@ -186,7 +186,7 @@ impl Expr {
         Self::Call(Call { name: name.into(), args })
     }
 
-    /// Without the parentheses around it.
+    /// Returns the expression without enclosing parentheses.
     pub fn unparenthesized(&self) -> &Self {
         let mut expr = self;
         while let Self::Paren(inner) = expr {
@@ -195,7 +195,7 @@ impl Expr {
         expr
     }
 
-    /// The operands of a chain of one operator, `a OR b OR c`, from left to right.
+    /// Returns the operands of a chain of `op`, such as `a OR b OR c`, from left to right.
     pub fn operands(&self, op: BinaryOp) -> Vec<&Self> {
         fn gather<'a>(expr: &'a Expr, op: BinaryOp, operands: &mut Vec<&'a Expr>) {
             match expr {
@@ -211,7 +211,7 @@ impl Expr {
         operands
     }
 
-    /// Calls `visit` for this node and all below it, parents first, left to right.
+    /// Calls `visit` on this node and its descendants in pre-order.
     pub fn walk<'a>(&'a self, visit: &mut dyn FnMut(&'a Self)) {
         visit(self);
         match self {
@@ -225,7 +225,7 @@ impl Expr {
         }
     }
 
-    /// As [`Expr::walk`], with the right to change; children are visited before their parent.
+    /// Calls `visit` on this node and its descendants in post-order, allowing mutation.
     pub fn walk_mut(&mut self, visit: &mut dyn FnMut(&mut Self)) {
         match self {
             Self::Binary(binary) => {
@@ -239,7 +239,7 @@ impl Expr {
         visit(self);
     }
 
-    /// Whether any node below, or this one, is a reference to time.
+    /// Returns whether this node or a descendant refers to `time`.
     pub fn mentions_time(&self) -> bool {
         let mut found = false;
         self.walk(&mut |expr| found |= matches!(expr, Self::VarRef(var) if var.is_time()));

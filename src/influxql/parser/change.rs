@@ -82,7 +82,7 @@ impl Parser<'_> {
         Ok(Statement::Delete(DeleteStatement { sources, condition }))
     }
 
-    /// `[FROM m] [WHERE c]`, at least one of them.
+    /// Parses `[FROM m] [WHERE c]`. At least one clause is required.
     fn parse_what_to_delete(&mut self) -> Result<(Vec<Source>, Option<Expr>)> {
         let first = self.next();
         let mut sources = Vec::new();
@@ -107,7 +107,7 @@ impl Parser<'_> {
         Ok((sources, condition))
     }
 
-    // ------------------------------------------------------------------------------------------------ databases
+    // --------------------------------------------------------------------------------------------- databases
 
     fn parse_create_database(&mut self) -> Result<Statement> {
         let name = self.parse_ident()?;
@@ -154,7 +154,7 @@ impl Parser<'_> {
         }))
     }
 
-    /// `DURATION d`, where infinity makes no sense.
+    /// Parses `DURATION d`, rejecting `INF`.
     fn parse_shard_duration(&mut self) -> Result<i64> {
         self.expect(Token::DurationWord)?;
         let next = self.next();
@@ -204,7 +204,7 @@ impl Parser<'_> {
         }
     }
 
-    // ------------------------------------------------------------------------------------------------ continuous queries
+    // ------------------------------------------------------------------------------------ continuous queries
 
     fn parse_create_continuous_query(&mut self) -> Result<Statement> {
         let (name, database) = self.parse_name_on_database()?;
@@ -246,7 +246,7 @@ impl Parser<'_> {
         }))
     }
 
-    /// Names the last token of the SELECT, which ended too early.
+    /// Returns the error for a missing interval, pointing at the last token of the SELECT.
     fn interval_wanted(&mut self, reason: Option<&'static str>) -> ParseError {
         self.put_back();
         self.put_back();
@@ -257,7 +257,7 @@ impl Parser<'_> {
         }
     }
 
-    // ------------------------------------------------------------------------------------------------ subscriptions
+    // ----------------------------------------------------------------------------------------- subscriptions
 
     fn parse_create_subscription(&mut self) -> Result<Statement> {
         let (name, database, retention_policy) = self.parse_subscription_name()?;
@@ -278,7 +278,7 @@ impl Parser<'_> {
         }))
     }
 
-    /// `name ON db.rp`.
+    /// Parses `name ON db.rp`.
     fn parse_subscription_name(&mut self) -> Result<(String, String, String)> {
         let (name, database) = self.parse_name_on_database()?;
         let dot = self.next_raw();
@@ -292,7 +292,7 @@ impl Parser<'_> {
 
     fn parse_create_user(&mut self) -> Result<Statement> {
         let name = self.parse_ident()?;
-        // The password may follow without its keywords.
+        // Redact from here on, in case the keywords before the password are missing.
         self.is_in_secret_clause = true;
         self.expect_all(&[Token::With, Token::Password])?;
         let password = self.parse_string()?;

@@ -1,4 +1,4 @@
-//! Expressions: operands in a row with operators between, then grouped by precedence.
+//! Parses expressions as a flat sequence of operands and operators, then groups them by precedence.
 
 use super::*;
 
@@ -25,7 +25,8 @@ impl Parser<'_> {
                 }
             } else {
                 let (expr, height) = self.parse_operand()?;
-                // `a * -b` is `a * (-1 * b)`: without the parentheses it would read back as another tree.
+                // `a * -b` is `a * (-1 * b)`. Without the parentheses, its text would parse to a different
+                // tree.
                 if operator.precedence() == 5 && matches!(expr, Expr::Binary(_)) {
                     (Expr::Paren(Box::new(expr)), height + 1)
                 } else {
@@ -37,7 +38,7 @@ impl Parser<'_> {
         }
     }
 
-    /// One operand: a literal, name, call, wildcard, or something in parentheses, possibly with a sign.
+    /// Parses an optionally signed literal, name, call, wildcard or parenthesized expression.
     fn parse_operand(&mut self) -> Result<Operand> {
         self.count_node()?;
         let lexeme = self.next();
@@ -102,7 +103,7 @@ impl Parser<'_> {
             Expr::Number(number) if negative => Expr::Number(-number),
             Expr::Integer(integer) if negative => Expr::Integer(integer.wrapping_neg()),
             Expr::Unsigned(unsigned) if negative => {
-                // The least integer is one greater than the greatest negated.
+                // The magnitude of `i64::MIN` exceeds `i64::MAX`, so it was parsed as unsigned.
                 if unsigned != i64::MIN.unsigned_abs() {
                     return Err(ParseError::new(format!("constant -{unsigned} underflows int64")));
                 }
@@ -118,7 +119,7 @@ impl Parser<'_> {
         Ok((leaf, 1))
     }
 
-    /// The arguments of a call, after its opening parenthesis.
+    /// Parses the arguments of a call, after its opening parenthesis.
     fn parse_call(&mut self, name: String) -> Result<Operand> {
         let (args, height) = self.descend(Self::parse_arguments)?;
         bounded(Expr::Call(Call { name, args }), height + 1)
@@ -153,7 +154,7 @@ impl Parser<'_> {
         Ok((args, height_max))
     }
 
-    /// `a`, `a.b`, `a::float`.
+    /// Parses `a`, `a.b` or `a::float`.
     fn parse_var_ref(&mut self) -> Result<VarRef> {
         let name = self.parse_segments()?.join(".");
         if self.next_raw().token != Token::DoubleColon {
@@ -194,7 +195,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Why `$name` did not become another token.
+    /// Returns the error for a `$name` that could not be substituted.
     fn explain_parameter(&self, name: &str) -> ParseError {
         if name.is_empty() {
             return ParseError::new("empty bound parameter");
@@ -214,7 +215,7 @@ fn join(op: BinaryOp, left: Operand, right: Operand) -> Result<Operand> {
     bounded(Expr::binary(op, left.0, right.0), left.1.max(right.1) + 1)
 }
 
-/// Groups a row of operands: the tightest operators first, each level from the left.
+/// Builds a tree from a sequence of operands, by descending precedence and left to right.
 fn group(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>) -> Result<Operand> {
     for precedence in (3..=5).rev() {
         if !operators.iter().any(|op| op.precedence() == precedence) {
@@ -246,7 +247,7 @@ fn group(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>) -> Result<Ope
     balance(BinaryOp::Or, terms)
 }
 
-/// A chain of one associative operator as a tree of logarithmic height.
+/// Builds a tree of logarithmic height from a chain of one associative operator.
 fn balance(op: BinaryOp, mut operands: Vec<Operand>) -> Result<Operand> {
     if operands.len() == 1 {
         return Ok(operands.remove(0));

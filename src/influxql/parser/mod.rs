@@ -1,11 +1,11 @@
-//! Text to syntax tree, by recursive descent.
+//! A recursive descent parser for InfluxQL.
 //!
-//! What the grammar accepts, and each error text with its position, is InfluxDB 1.8's. Where a rule reads with or without
-//! blanks, or looks at raw characters past a token it has put back, that is on purpose: it decides which position an
-//! error names.
+//! The grammar, error messages and error positions match InfluxDB 1.8. Some rules deliberately do not skip
+//! whitespace, or peek at raw characters beyond an unread token, because that determines the position in an
+//! error.
 //!
-//! Bounded: nesting to [`DEPTH_MAX`], expressions to [`NODES_MAX`]. Recursion happens only through
-//! [`Parser::descend`], so no text can exhaust the stack.
+//! Nesting is limited to [`DEPTH_MAX`] and expressions to [`NODES_MAX`]. All recursion goes through
+//! [`Parser::descend`], so no input can exhaust the stack.
 
 mod change;
 mod expression;
@@ -46,20 +46,20 @@ struct Parser<'a> {
     parameters: &'a Parameters,
     /// The last tokens, newest last.
     recent: Vec<Lexeme>,
-    /// How many of `recent` have been put back.
+    /// Number of tokens in `recent` that have been unread.
     put_back: usize,
     depth: usize,
     nodes: usize,
-    /// Whether the statement has had `SET`, `CREATE USER name`, `PASSWORD` or `DESTINATIONS`.
+    /// Whether the statement so far contains `SET`, `CREATE USER name`, `PASSWORD` or `DESTINATIONS`.
     is_in_secret_clause: bool,
     /// Positions of the tokens that an error must not quote.
     secrets: Vec<Position>,
 }
 
-/// No rule puts back more.
+/// The most tokens that any rule unreads.
 const RECENT_MAX: usize = 4;
 
-/// What a regex counts for: compiling the worst one takes milliseconds, so a text gets some hundreds.
+/// The cost of a regex in nodes. Compiling one can take milliseconds, so a query is limited to a few hundred.
 const REGEX_NODES: usize = 200;
 
 impl<'a> Parser<'a> {
@@ -79,7 +79,7 @@ impl<'a> Parser<'a> {
 
     // ------------------------------------------------------------------------------------------------ tokens
 
-    /// The next token, blanks and comments included.
+    /// Returns the next token, including whitespace and comments.
     fn next_raw(&mut self) -> Lexeme {
         self.next_by(Scanner::scan)
     }
@@ -95,7 +95,7 @@ impl<'a> Parser<'a> {
             && let Some(parameter) = self.parameters.get(&lexeme.text[1..])
         {
             let (token, text) = parameter.token();
-            // A parameter of no use stays a parameter, and is complained about where an expression wants it.
+            // An invalid parameter is not substituted. The expression parser reports it.
             if token != Token::BoundParameter {
                 (lexeme.token, lexeme.text) = (token, text);
             }
@@ -108,8 +108,8 @@ impl<'a> Parser<'a> {
         lexeme
     }
 
-    /// Treats quoted and bound values in a clause that takes a secret as secrets. An error still quotes a bare
-    /// word, as InfluxDB's does: it is usually a misspelled keyword.
+    /// Treats quoted and bound values in a clause that takes a secret as secrets. An error still quotes a
+    /// bare word, as InfluxDB's does: it is usually a misspelled keyword.
     fn track_secrets(&mut self, lexeme: &Lexeme, first_char: Option<char>) {
         match lexeme.token {
             Token::Set | Token::Password | Token::Destinations => self.is_in_secret_clause = true,
@@ -129,7 +129,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// The next token that is neither blank nor comment.
+    /// Returns the next token, skipping whitespace and comments.
     fn next(&mut self) -> Lexeme {
         loop {
             let lexeme = self.next_raw();
@@ -139,13 +139,13 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// The last token will be read again.
+    /// Unreads the last token.
     fn put_back(&mut self) {
         self.put_back += 1;
-        debug_assert!(self.put_back <= self.recent.len(), "BUG: more tokens put back than kept");
+        debug_assert!(self.put_back <= self.recent.len(), "BUG: unread more tokens than are buffered");
     }
 
-    /// Reads the next token if it is `token`.
+    /// Consumes the next token if it is `token`, and returns whether it was.
     fn next_is(&mut self, token: Token) -> bool {
         let found = self.next().token == token;
         if !found {
@@ -168,7 +168,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// The next raw character, past any token that was put back. Seeing the end counts as reading it.
+    /// Peeks at the next raw character, beyond any unread tokens. Peeking at EOF consumes it.
     fn peek_char(&mut self) -> Option<char> {
         let char = self.scanner.peek();
         if char.is_none() {
@@ -210,7 +210,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    // ------------------------------------------------------------------------------------------------ small rules
+    // ------------------------------------------------------------------------------------------- small rules
 
     fn parse_ident(&mut self) -> Result<String> {
         let lexeme = self.next();
@@ -252,7 +252,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// A number of replicas.
+    /// Parses a replication factor.
     fn parse_replication(&mut self) -> Result<u64> {
         const MAX: i64 = i32::MAX as i64;
         let lexeme = self.next_integer()?;
@@ -269,7 +269,7 @@ impl<'a> Parser<'a> {
         lexeme.text.parse().map_err(|_| out_of_range("ParseUint", &lexeme))
     }
 
-    /// `token n`, or 0. A number beyond all bounds is the greatest.
+    /// Parses `token n`, or returns 0 if `token` is absent. Saturates at `i64::MAX`.
     fn parse_optional_count(&mut self, token: Token) -> Result<u64> {
         if !self.next_is(token) {
             return Ok(0);
@@ -281,7 +281,7 @@ impl<'a> Parser<'a> {
         Ok(lexeme.text.parse::<i64>().unwrap_or(i64::MAX) as u64)
     }
 
-    /// A duration in nanoseconds; `INF` is 0.
+    /// Parses a duration into nanoseconds. `INF` is 0.
     fn parse_duration(&mut self) -> Result<i64> {
         if self.next_is(Token::Inf) { Ok(0) } else { self.parse_finite_duration() }
     }
@@ -296,7 +296,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// A regex, if that is what comes next.
+    /// Parses a regex if one comes next.
     fn parse_regex(&mut self) -> Result<Option<Regex>> {
         if self.peek_char().is_some_and(is_space) {
             self.skip_space();
@@ -320,14 +320,14 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// A pattern that is not a regex is refused here, so that no other part has to.
+    /// Validates a pattern, so that later stages can assume that it compiles.
     fn compile_regex(&mut self, pattern: String, position: Position) -> Result<Regex> {
         self.count_nodes(REGEX_NODES)?;
         super::regex::compile(&pattern).map_err(|message| ParseError::at(position, &message))?;
         Ok(Regex { pattern })
     }
 
-    /// `a`, `a.b`, `a..b`, `a.b.c`. Stops before a regex or a colon.
+    /// Parses `a`, `a.b`, `a..b` or `a.b.c`. Stops before a regex or a colon.
     fn parse_segments(&mut self) -> Result<Vec<String>> {
         let mut segments = vec![self.parse_ident()?];
         loop {
@@ -348,7 +348,7 @@ impl<'a> Parser<'a> {
         Ok(segments)
     }
 
-    // ------------------------------------------------------------------------------------------------ dispatch
+    // ---------------------------------------------------------------------------------------------- dispatch
 
     fn parse_query(&mut self) -> Result<Query> {
         let mut query = Query::default();
@@ -414,7 +414,7 @@ fn out_of_range(function: &str, lexeme: &Lexeme) -> ParseError {
     ParseError::at(lexeme.position, &message)
 }
 
-/// Empty names in a qualified name stand for the default.
+/// Maps an empty segment of a qualified name, which means the default, to `None`.
 fn non_empty(name: String) -> Option<String> {
     if name.is_empty() { None } else { Some(name) }
 }

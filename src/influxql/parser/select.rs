@@ -6,7 +6,7 @@ use super::*;
 use crate::time_zone::Zone;
 
 impl Parser<'_> {
-    /// After the word SELECT.
+    /// Parses the rest of a statement after the SELECT keyword.
     pub(super) fn parse_select(&mut self, target_is_required: bool) -> Result<SelectStatement> {
         let fields = self.parse_fields()?;
         let target = self.parse_target(target_is_required)?;
@@ -122,7 +122,7 @@ impl Parser<'_> {
         Ok(Source::Measurement(qualified(segments, name)))
     }
 
-    /// A measurement or regex, for `WITH MEASUREMENT`.
+    /// Parses the measurement or regex of `WITH MEASUREMENT`.
     pub(super) fn parse_measurement(&mut self) -> Result<Option<Measurement>> {
         match self.parse_source(false)? {
             Source::Measurement(measurement) => Ok(Some(measurement)),
@@ -153,7 +153,8 @@ impl Parser<'_> {
         }
     }
 
-    /// The clauses `fill(…)` and `tz(…)` are calls whose names are no keywords.
+    /// Returns whether the next token is the identifier `word`, without consuming it. Used for `fill` and
+    /// `tz`, which are not keywords.
     fn next_is_word(&mut self, word: &str) -> bool {
         let lexeme = self.next();
         self.put_back();
@@ -244,7 +245,7 @@ fn qualified(mut qualifiers: Vec<String>, name: MeasurementName) -> Measurement 
     Measurement { database, retention_policy, name }
 }
 
-/// Comparisons and logic do not belong into the list of fields.
+/// Rejects comparison and logical operators in the field list.
 fn refuse_conditions(expr: &Expr, position: Position) -> Result<()> {
     let mut found = None;
     expr.walk(&mut |expr| {

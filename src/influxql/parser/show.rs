@@ -50,7 +50,7 @@ impl Parser<'_> {
                 }
             }
             Token::Users => Ok(Statement::ShowUsers),
-            // No keywords, so that names are not taken away.
+            // These are not keywords, so that they remain valid identifiers.
             Token::Ident if lexeme.text.eq_ignore_ascii_case("servers") => Ok(Statement::ShowServers),
             Token::Ident if lexeme.text.eq_ignore_ascii_case("rejects") => {
                 Ok(Statement::ShowRejects { database: self.parse_on()? })
@@ -79,12 +79,12 @@ impl Parser<'_> {
         }
     }
 
-    /// `FOR 'module'`.
+    /// Parses an optional `FOR 'module'`.
     fn parse_module(&mut self) -> Result<Option<String>> {
         if self.next_is(Token::For) { Ok(Some(self.parse_string()?)) } else { Ok(None) }
     }
 
-    /// `ON db`.
+    /// Parses an optional `ON db`.
     fn parse_on(&mut self) -> Result<Option<String>> {
         if self.next_is(Token::On) { Ok(Some(self.parse_ident()?)) } else { Ok(None) }
     }
@@ -138,7 +138,7 @@ impl Parser<'_> {
         }
     }
 
-    /// `EXACT` alone is read over, as InfluxDB does.
+    /// Parses SHOW SERIES. As in InfluxDB, `EXACT` without `CARDINALITY` is ignored.
     fn parse_show_series(&mut self) -> Result<Statement> {
         let exact = self.next_is(Token::Exact);
         if self.next_is(Token::Cardinality) {
@@ -214,7 +214,7 @@ impl Parser<'_> {
         }))
     }
 
-    /// `[EXACT] CARDINALITY …` after a word that leads nowhere else.
+    /// Parses a required `[EXACT] CARDINALITY …`.
     fn parse_key_cardinality(&mut self, of: CardinalityOf) -> Result<Statement> {
         let next = self.next();
         let exact = match next.token {
@@ -249,7 +249,7 @@ impl Parser<'_> {
     }
 }
 
-/// What is counted, before its `WITH KEY` clause has been read.
+/// The subject of a cardinality statement whose `WITH KEY` clause has not been parsed yet.
 enum CardinalityKind {
     Series,
     TagValues,
