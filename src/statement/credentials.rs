@@ -1,8 +1,8 @@
-//! Users and their passwords, as every listener checks them.
+//! Password authentication for all listeners.
 //!
-//! Checking a password takes tens of milliseconds on purpose, so it is done on the helper thread, a bounded number at a
-//! time, and what came out is remembered: as a keyed digest, next to the hash it was checked against. What was found wrong
-//! is remembered too, so that an agent with an old password costs nothing. One per core; ends with it.
+//! Verifying a password deliberately takes tens of milliseconds, so it runs on the helper thread with bounded
+//! concurrency. Each core caches the result as a keyed digest, together with the hash that it was verified
+//! against. Failures are cached too, so that an agent with an outdated password is cheap to reject.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -12,17 +12,18 @@ use super::password;
 use crate::cores::Cores;
 use crate::meta::UserInfo;
 
-/// Users remembered on a core; when there are more, all are forgotten.
+/// Maximum users in a cache. A full cache is cleared.
 const REMEMBERED_MAX: usize = 1024;
 
-/// Passwords a core has checked at a time: beyond some seconds of work nobody waits any more.
+/// Maximum concurrent verifications per core. This is several seconds of work, after which clients stop
+/// waiting.
 const CHECKS_MAX: u32 = 64;
 
-/// Why somebody is not let in. The texts are InfluxDB's.
+/// An authentication failure. The messages match InfluxDB's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denied {
     NoUser,
-    /// No such user, or another password: which, is nobody's business.
+    /// Unknown user or wrong password. The two are deliberately not distinguished.
     Wrong,
     /// Too many passwords are being checked.
     Busy,
@@ -38,7 +39,7 @@ impl std::fmt::Display for Denied {
     }
 }
 
-/// Checked passwords of one core.
+/// A core's cache of password verification results.
 #[derive(Default)]
 pub struct Credentials {
     keys: [RandomState; 2],
@@ -50,7 +51,7 @@ pub struct Credentials {
 
 #[derive(PartialEq, Eq)]
 struct Remembered {
-    /// The stored hash it was checked against: a new password makes it worthless.
+    /// The stored hash at the time of verification. A password change invalidates the entry.
     hash: String,
     digest: [u64; 2],
 }
@@ -64,7 +65,7 @@ impl Drop for Check<'_> {
 }
 
 impl Credentials {
-    /// The user, if this is the password.
+    /// Verifies the password and returns the user.
     pub async fn check(&self, cores: &Cores, name: &str, password: String) -> Result<UserInfo, Denied> {
         if name.is_empty() {
             return Err(Denied::NoUser);
@@ -91,7 +92,7 @@ impl Credentials {
         Remembered { hash: user.hash.clone(), digest }
     }
 
-    /// Whether the password is right, if that is known.
+    /// Returns the cached verification result, if any.
     fn known(&self, user: &UserInfo, password: &str) -> Option<bool> {
         let given = self.remembered(user, password);
         let is_in = |map: &RefCell<HashMap<String, Remembered>>| map.borrow().get(&user.name) == Some(&given);

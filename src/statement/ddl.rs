@@ -1,4 +1,4 @@
-//! Databases, retention policies, continuous queries, subscriptions.
+//! DDL statements for databases, retention policies, continuous queries and subscriptions.
 
 use super::{Environment, Result, normalise};
 use tidemark_engine::model::NodeId;
@@ -13,13 +13,13 @@ use crate::meta::{
 };
 use crate::query::error::QueryError;
 
-/// Proposes a command that answers nothing.
+/// Proposes a command and discards its outcome.
 pub async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
     environment.propose(command).await?;
     Ok(())
 }
 
-/// Proposes a command that may make shards superfluous, and has them removed.
+/// Proposes a command, then removes any shards that it dropped.
 pub async fn drop_things(environment: &impl Environment, command: Command) -> Result<()> {
     let outcome = environment.propose(command).await?;
     if outcome.dropped_shards.is_empty() {
@@ -28,7 +28,8 @@ pub async fn drop_things(environment: &impl Environment, command: Command) -> Re
     environment.remove_shards(outcome.dropped_shards).await
 }
 
-/// A node that runs would go on to serve its clients from what it has.
+/// Removes a node from the cluster. Fails if the node is running, because it would keep serving its local
+/// data to clients.
 pub async fn drop_server(environment: &impl Environment, id: NodeId) -> Result<()> {
     if environment.meta().node(id).is_some() && !environment.is_away(id) {
         return Err(QueryError::statement(format!("server {id} is running: stop it first")));
@@ -37,12 +38,12 @@ pub async fn drop_server(environment: &impl Environment, id: NodeId) -> Result<(
     Ok(())
 }
 
-/// The parser admits up to `i32::MAX` copies.
+/// Converts a replication factor, which the parser limits to `i32::MAX`.
 fn replicas(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// A shard duration of 0 leaves the choice to the catalogue.
+/// Maps a shard duration of 0 to `None`, which lets the meta store choose it.
 fn chosen(shard_duration: i64) -> Option<i64> {
     (shard_duration != 0).then_some(shard_duration)
 }
@@ -88,7 +89,8 @@ pub async fn alter_retention_policy(
     propose(environment, command).await
 }
 
-/// Stored as canonical text with all names qualified, so that a later default does not change what it reads.
+/// Stores the query as canonical text with fully qualified names, so that changing a default does not affect
+/// it.
 pub async fn create_continuous_query(
     environment: &impl Environment,
     create: &CreateContinuousQuery,
@@ -104,7 +106,7 @@ pub async fn create_continuous_query(
     propose(environment, Command::CreateContinuousQuery { database, name, query }).await
 }
 
-/// As InfluxDB: what does not exist need not be dropped.
+/// Drops a continuous query. As in InfluxDB, succeeds if the query or its database does not exist.
 pub async fn drop_continuous_query(environment: &impl Environment, database: &str, name: &str) -> Result<()> {
     if environment.meta().database(database).is_none() {
         return Ok(());
@@ -131,7 +133,7 @@ pub async fn create_subscription(environment: &impl Environment, create: &Create
     propose(environment, command).await
 }
 
-/// `http`, `https` or `udp` with a host and a port.
+/// Returns whether `url` is an `http`, `https` or `udp` URL with a host and a port.
 fn is_subscription_url(url: &str) -> bool {
     let Some((scheme, rest)) = url.split_once("://") else { return false };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! DELETE, DROP SERIES, DROP MEASUREMENT.
 //!
-//! Here is decided what they name; [`deletes`](super::deletes) has it carried out.
+//! This module resolves the target of a statement, and [`deletes`](super::deletes) applies it.
 
 use tidemark_engine::model::TimeRange;
 
@@ -90,7 +90,8 @@ async fn remove(
     environment.delete(target).await
 }
 
-/// The measurements named; `None` is all. Patterns are looked up, so that what is deleted is what there was.
+/// Returns the measurements in `sources`, or `None` for all. Regexes are expanded now, so that the delete
+/// covers only existing measurements.
 async fn measurements(
     sources: &[Source],
     database: &DatabaseInfo,
@@ -122,7 +123,8 @@ async fn measurements(
     Ok(Some(found))
 }
 
-/// A condition on a field would have to look at every row; it is refused, naming a shard as InfluxDB does.
+/// Rejects conditions on fields, which would require reading every row. The error names a shard, as
+/// InfluxDB's does.
 async fn refuse_fields(
     expr: &Expr,
     measurements: Option<&[Vec<u8>]>,
@@ -155,7 +157,7 @@ async fn refuse_fields(
     Ok(())
 }
 
-/// What no tag can be compared with must not turn into a delete of everything.
+/// Rejects comparisons with values that no tag can have, which could otherwise delete everything.
 fn refuse_values(expr: &Expr) -> Result<()> {
     let mut comparable = true;
     expr.walk(&mut |expr| {

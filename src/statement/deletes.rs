@@ -1,17 +1,20 @@
-//! Deletes, carried out by every node that has data they may take.
+//! Runs deletes on every node that may hold matching data.
 //!
-//! 1. The catalogue numbers a delete and lists those nodes.
-//! 2. The node that was asked has all of them carry it out, and answers its client when those that are there have done so. All of
-//!    this is a task of its own: a client that goes away leaves no delete half done.
-//! 3. Nodes that were away, or whose disk did not take it, stay on the list. As soon as they can they carry it out, before they show anybody their rows.
+//! 1. The meta store assigns the delete an ID and records those nodes.
+//! 2. The coordinator sends the delete to all of them, and responds once the reachable ones have applied it.
+//!    This runs in a separate task, so a client that disconnects cannot leave a delete half done.
+//! 3. Nodes that were down or had a disk error stay on the list. They apply the delete as soon as they can,
+//!    before they serve any rows.
 //!
-//! One that a crash of the asked node cut short may be done in part. All copies have to be the same: it is carried out to the end,
-//! though its client heard of no success. Rows written meanwhile are safe: a delete takes rows of lesser versions than its own. A node that
-//! is alone keeps no versions: its next start says so and forgets the delete.
+//! If the coordinator crashes, a delete may be partially applied. Replicas must converge, so the delete is
+//! completed even though the client never saw it succeed. Rows written in the meantime are safe, because a
+//! delete only removes rows with a lower version than its own. A single node stores no versions, so it logs a
+//! warning at the next startup and abandons the delete.
 //!
-//! One that the catalogue numbers after the asked node has given up waiting was begun nowhere, and is taken off the list.
+//! A delete that commits after the coordinator has stopped waiting was not started on any node, and is
+//! removed from the list.
 //!
-//! A measurement's field types in a shard group are freed with its last series there: see [`emptied`].
+//! A measurement's field types in a shard group are freed with its last series there. See [`emptied`].
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -35,21 +38,22 @@ use crate::query::source::peers::{Peers, Unanswered};
 use crate::query::source::pieces::{Piece, send, while_working};
 use crate::runtime::Priority;
 
-/// After a missed delete that could not be carried out.
+/// Delay before retrying a missed delete or a metadata command that failed.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// A node whose catalogue lags for longer makes up for the delete later.
+/// How long a node waits for its metadata to catch up. After that, it applies the delete later as a missed
+/// one.
 const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// A node that has been silent for longer does not go on with what it was asked.
+/// A coordinator that is unreachable for this long is assumed to have abandoned its deletes.
 const GONE_AFTER: Duration = Duration::from_secs(15);
 
-/// One core's way to have rows deleted everywhere; cheap to clone.
+/// A core's handle for running cluster-wide deletes. Cheap to clone.
 #[derive(Clone)]
 pub struct Deletes {
     cores: Cores,
     peers: Peers,
-    /// What this node has missed is being carried out.
+    /// Whether a task is applying the deletes that this node missed.
     is_catching_up: Rc<Cell<bool>>,
 }
 
@@ -58,7 +62,7 @@ impl Deletes {
         Self { cores, peers, is_catching_up: Rc::default() }
     }
 
-    /// Deletes on all nodes, to the end, whoever waits for it.
+    /// Runs a delete on all nodes. The delete continues if the future is dropped.
     pub async fn run(&self, target: DeleteTarget) -> Result<()> {
         let deletes = self.clone();
         to_its_end(&self.cores, async move { deletes.with_types(target).await })
@@ -81,7 +85,8 @@ impl Deletes {
         if let Err(error) = freed.await {
             tracing::warn!(
                 %error,
-                "failed to free the field types of measurements that a delete may have emptied; DROP MEASUREMENT frees them"
+                "failed to free the field types of measurements that a delete may have emptied; \
+                 DROP MEASUREMENT frees them"
             );
         }
         Ok(())
@@ -89,7 +94,7 @@ impl Deletes {
 
     async fn everywhere(&self, target: DeleteTarget) -> Result<()> {
         let (asked, version) = (self.this(), self.cores.version());
-        // Who has data is known only when it is numbered.
+        // The nodes that hold data are not known until the delete commits, so mark it in flight to all.
         let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
         let to_all: Vec<_> =
             nodes.into_iter().map(|node| self.cores.under_way().begin(node, version)).collect();
@@ -98,7 +103,7 @@ impl Deletes {
         let data = self.cores.view().current();
         let is_alone = data.nodes.len() < 2;
         let holders = data.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.left);
-        // Without it the database is gone.
+        // If the delete is not pending, the database has been dropped.
         let holders = holders.map_or(&[][..], |left| left);
         let carried_out = holders.iter().map(|node| self.on(*node, version, &target)).collect();
         let (outcomes, ()) = zip(together(carried_out), self.on_others(holders, version, &target)).await;
@@ -107,21 +112,21 @@ impl Deletes {
             match outcome {
                 Ok(()) => done.push(*node),
                 Err(Unanswered::Failed(error)) => failed = Some(error),
-                // Nobody who is asked for a delete is behind.
+                // Delete RPCs never return this error.
                 Err(Unanswered::Behind) => {}
                 Err(Unanswered::Lost(reason)) => {
-                    tracing::info!(%node, id, reason, "a node carries a delete out when it can");
+                    tracing::info!(%node, id, reason, "unavailable node will apply the delete later");
                 }
             }
         }
-        // One that failed is over everywhere: the client hears of it.
+        // A failed delete is not retried on any node, because the client receives the error.
         let end = match failed {
             Some(_) => Command::FinishDelete { id },
             None => Command::NoteDelete { id, done },
         };
         let noted = self.cores.propose(end.clone()).await;
         if noted.is_err() && !is_alone {
-            // Until it is noted those who missed it do not make up for it.
+            // Nodes that missed the delete do not apply it until the outcome is recorded.
             let (cores, open) = (self.cores.clone(), self.cores.under_way().begin(asked, version));
             self.cores.runtime().spawn(Priority::Ingest, async move {
                 while cores.propose(end.clone()).await.is_err() {
@@ -136,8 +141,8 @@ impl Deletes {
         Ok(())
     }
 
-    /// Sends a delete that frees field types to the reachable nodes without shards of it: they cache the types of
-    /// the writes that they coordinate.
+    /// Sends a delete that frees field types to the reachable nodes that hold none of its shards, because
+    /// they cache the types of the writes that they coordinate.
     async fn on_others(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
         let data = self.cores.view().current();
         if !target.groups(&data).any(|(_, group)| target.frees_types_in(group)) {
@@ -155,7 +160,7 @@ impl Deletes {
     async fn on(&self, node: NodeId, version: Version, target: &DeleteTarget) -> Result<(), Unanswered> {
         if node == self.this() {
             let deleted = here(&self.cores, version, target).await;
-            // Other copies lose the rows whatever this disk does.
+            // Other replicas delete the rows even if the local disk fails.
             let has_others = self.cores.view().current().nodes.len() > 1;
             return deleted.map_err(if has_others { Unanswered::from } else { Unanswered::Failed });
         }
@@ -164,7 +169,8 @@ impl Deletes {
         self.peers.order(node, Call::Delete, bytes_of(&(version, target.clone(), epoch))).await
     }
 
-    /// Answers another node's [`Call::Delete`]: its version, what it takes, and the newest epoch of any shard.
+    /// Handles a [`Call::Delete`] RPC. The body holds the version, the target and the newest epoch of any
+    /// shard.
     pub async fn serve(&self, body: &[u8], answer: &mut dyn Answer) -> Result<(), CallError> {
         let Ok((version, target, epoch)) = whole::<(Version, DeleteTarget, u64)>(body) else {
             answer.unsupported();
@@ -173,7 +179,7 @@ impl Deletes {
         self.cores.see_clock(version.0);
         let cores = self.cores.clone();
         let deleted = to_its_end(&self.cores, async move {
-            // Shards that it does not know yet would keep their rows.
+            // Wait for the metadata, or shards that this node does not know yet would keep their rows.
             let known = cores.runtime().timeout(CATALOGUE_WAIT_MAX, cores.view().reached(epoch)).await;
             known.ok_or(Error::Cancelled)?;
             here(&cores, version, &target).await
@@ -186,7 +192,8 @@ impl Deletes {
         send(answer, &piece).await
     }
 
-    /// Sees to it that nothing stays undone here, as far as the catalogue tells; on core 0, whenever there is a newer one.
+    /// Starts a task to resolve interrupted and missed deletes, if there are any. Called on core 0 after
+    /// every metadata change.
     pub fn follow(&self) {
         if is_settled(&self.cores) || self.is_catching_up.replace(true) {
             return;
@@ -196,7 +203,7 @@ impl Deletes {
             let mut is_told = false;
             while let Err(error) = settle(&deletes.cores).await {
                 if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!(%error, "a delete given while this node was away is not carried out yet");
+                    tracing::warn!(%error, "failed to apply a delete that this node missed; retrying");
                 }
                 deletes.cores.runtime().sleep(AGAIN).await;
             }
@@ -204,7 +211,7 @@ impl Deletes {
         });
     }
 
-    /// Ends deletes that nobody works on any more; on core 0, as long as the node runs.
+    /// Closes deletes that their coordinator has abandoned. Runs on core 0 until shutdown.
     pub async fn watch(self) {
         let runtime = self.cores.runtime();
         loop {
@@ -219,18 +226,18 @@ impl Deletes {
                     false if is_gone(delete.asked) => Command::NoteDelete { id: delete.id, done: Vec::new() },
                     _ => continue,
                 };
-                // Without a leader it is tried again.
+                // If there is no leader, the next tick retries.
                 let _ = self.cores.propose(end).await;
                 break;
             }
         }
     }
 
-    /// Whether a delete of this run is still open, though no core waits for it any more.
+    /// Returns whether a delete from this incarnation is still pending although no core waits for it.
     async fn came_too_late(&self, delete: &PendingDelete) -> bool {
         let clock = delete.version.0;
         clock > self.cores.started()
-            && watch::word(&self.cores).await.is_some_and(|word| word.settled > clock)
+            && watch::word(&self.cores).await.is_some_and(|status| status.settled > clock)
             && self.cores.view().current().pending_deletes.contains(delete)
     }
 
@@ -239,14 +246,15 @@ impl Deletes {
     }
 }
 
-/// A delete that a former run of this node was asked for and did not finish, and what becomes of it.
+/// Returns the command that closes a delete which an earlier incarnation of this node left unfinished, if
+/// there is one.
 fn given_up(cores: &Cores) -> Option<Command> {
     let (data, this) = (cores.view().current(), NodeId(cores.node()));
     let mut own = data.pending_deletes.iter().filter(|delete| delete.asked == this && !delete.is_answered);
     let id = own.find(|delete| delete.version.0 <= cores.started())?.id;
     Some(match data.nodes.len() {
-        // Rows may have been written and acknowledged since: where a full disk did not take the note that a delete had failed,
-        // while the WAL still had room.
+        // Do not replay the delete, because rows may have been acknowledged since. That happens if a full
+        // disk prevented recording the delete's failure while the WAL still had space.
         1 => Command::FinishDelete { id },
         _ => Command::NoteDelete { id, done: Vec::new() },
     })
@@ -256,23 +264,26 @@ fn is_settled(cores: &Cores) -> bool {
     given_up(cores).is_none() && cores.view().current().missed_delete(NodeId(cores.node())).is_none()
 }
 
-/// Sees to the deletes that a former run did not finish, and carries out those that were given while this node was away.
+/// Closes the deletes that an earlier incarnation left unfinished, and applies those that this node missed.
 pub async fn settle(cores: &Cores) -> Result<(), MetaError> {
     while let Some(command) = given_up(cores) {
-        tracing::warn!(?command, "a delete was under way when the server stopped: it may be done in part");
+        tracing::warn!(
+            ?command,
+            "a delete was in progress when the server stopped and may be partially applied"
+        );
         cores.propose(command).await?;
     }
     let this = NodeId(cores.node());
     while let Some(delete) = cores.view().current().missed_delete(this).cloned() {
         let deleted = here(cores, delete.version, &delete.target).await;
         deleted.map_err(|error| MetaError::Unavailable(error.to_string()))?;
-        tracing::info!(id = delete.id, "carried out a delete that was given while this node was away");
+        tracing::info!(id = delete.id, "applied a delete that this node missed");
         cores.propose(Command::NoteDelete { id: delete.id, done: vec![this] }).await?;
     }
     Ok(())
 }
 
-/// Work that goes on when nobody waits for it any more. `None`: the core ends.
+/// Runs `work` in a task that continues if the future is dropped. Returns `None` if the core shuts down.
 async fn to_its_end<T: 'static>(cores: &Cores, work: impl Future<Output = T> + 'static) -> Option<T> {
     let (done, outcome) = flume::bounded(1);
     cores.runtime().spawn(Priority::Ingest, async move {
@@ -281,7 +292,7 @@ async fn to_its_end<T: 'static>(cores: &Cores, work: impl Future<Output = T> + '
     outcome.recv_async().await.ok()
 }
 
-/// Carries out a delete on this node: first the rows, then the field types that go with them.
+/// Applies a delete on this node: first the rows, then their field types.
 async fn here(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<(), Error> {
     let data = cores.view().current();
     if target.series != DeleteTarget::NO_SERIES {
@@ -295,14 +306,14 @@ async fn here(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<
     Ok(())
 }
 
-/// Has every core delete from its own shards what the delete names.
+/// Deletes the target's rows from the shards of every core.
 async fn delete_rows(
     cores: &Cores,
     data: &Data,
     version: Version,
     target: &DeleteTarget,
 ) -> Result<(), Error> {
-    // A node that is alone has no row that is newer.
+    // A single node cannot have rows that are newer than the delete.
     let version = (data.nodes.len() > 1).then_some(version);
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
     for (_, group) in target.groups(data) {
@@ -334,7 +345,7 @@ async fn delete_rows(
     Ok(())
 }
 
-/// The same request to every core, all at once.
+/// Sends each core its request, if it has one, and waits for all of them concurrently.
 async fn ask_all(cores: &Cores, request: impl Fn(usize) -> Option<CoreRequest>) -> Result<(), Error> {
     let asked = (0..cores.count()).filter_map(|core| Some((core, request(core)?)));
     let asked = asked.map(|(core, request)| cores.ask(core, request));

@@ -1,12 +1,13 @@
-//! Finds the measurements that a delete leaves without series in a shard group, so that their field types can be
-//! freed.
+//! Finds the measurements that a delete leaves without series in a shard group, so that their field types can
+//! be freed.
 //!
-//! A delete of whole measurements frees their types itself ([`DeleteTarget::frees_types_in`]). After any other,
-//! only all shards of a group together can tell, and they may be on several nodes. So the coordinator lists the
-//! affected measurements before the delete, and checks afterwards which of them are gone.
+//! A delete of whole measurements frees their types itself ([`DeleteTarget::frees_types_in`]). After any
+//! other delete, every shard of the group must be checked, and the shards may be on several nodes. The
+//! coordinator therefore lists the affected measurements before the delete, and checks afterwards which of
+//! them are gone.
 //!
-//! A write that arrives in between can leave values without a registered type. That is safe, because the engine
-//! stores several types of a field.
+//! A write that arrives in between can leave values without a registered type. That is safe, because the
+//! engine stores several types of a field.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +84,8 @@ pub async fn types_to_free(
     Ok(deletes)
 }
 
-/// Returns those of the measurements (`None`: all) that have a matching series in the groups within `time`.
+/// Returns the subset of `measurements` (`None` means all) with a matching series in the groups within
+/// `time`.
 async fn with_series(
     source: &impl DataSource,
     place: &Place,

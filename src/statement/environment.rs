@@ -1,4 +1,4 @@
-//! What statements need from the server around them, answered by this node's cores and by the other nodes.
+//! The production [`Environment`], backed by this node's cores and by RPCs to other nodes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::query::show::meta::NodesNow;
 use crate::query::source::peers::Peers;
 use crate::stats;
 
-/// The node as statements see it; one per core.
+/// A core's [`Environment`].
 pub struct NodeEnvironment {
     cores: Cores,
     deletes: Deletes,
@@ -71,7 +71,7 @@ impl Environment for NodeEnvironment {
         self.queries.is_away(node)
     }
 
-    /// The core that decided it has told the owners already.
+    /// Does nothing, because the core that committed the command has already notified the owners.
     async fn remove_shards(&self, _: Vec<(ShardGroupId, ShardId)>) -> Result<()> {
         Ok(())
     }
@@ -175,7 +175,7 @@ impl Environment for NodeEnvironment {
     }
 }
 
-/// How far continuous queries have come, as SHOW DIAGNOSTICS has it.
+/// The SHOW DIAGNOSTICS module that reports the progress of continuous queries.
 const CONTINUOUS_QUERIES: &str = "continuous_queries";
 
 fn continuous_queries(meta: &Data) -> Series {

@@ -1,7 +1,8 @@
-//! Runs the statements of a query one after another on this core: the one entry for HTTP and for continuous queries.
+//! Runs statements on this core. This is the entry point for both HTTP queries and continuous queries.
 //!
-//! checks and names made whole → tracked, with its bounds → SELECT by the read path (INTO by the write path), all else by
-//! [`execute`](super::execute) → pieces into the sink.
+//! Each statement is registered with the tracker and runs under the configured limits. SELECT uses the read
+//! path, and also the write path if it has an INTO clause. Other statements go to
+//! [`execute`](super::execute). Results are streamed to the sink in chunks.
 
 use std::fmt::{self, Write as _};
 use std::future::{Future, poll_fn};
@@ -31,30 +32,30 @@ use crate::query::{self, Limits};
 use crate::runtime::{LocalFuture, Priority};
 use crate::write::{Owners, Writer};
 
-/// Part of a core's query pool that one query may hold.
+/// One query may hold the core's query pool divided by this value.
 const QUERY_POOL_SHARE: u64 = 2;
 
-/// Where all that have a shard were away, and none has caught up yet.
-const MAY_LACK_ROWS: &str =
-    "rows written in the last moments may be missing: no node that holds them has caught up yet";
+/// The warning for a query that read a shard whose owners were all down and have not caught up yet.
+const MAY_LACK_ROWS: &str = "recently written rows may be missing: no replica has caught up yet";
 
-/// Bytes that lists and logs show of a statement.
+/// Maximum length of a statement in query listings and logs.
 const SHOWN_BYTES_MAX: usize = 16 << 10;
 
-/// Bytes by which statistics tell statements apart.
+/// Length of the statement prefix by which statistics are grouped.
 const COUNTED_BYTES_MAX: usize = 1 << 10;
 
-/// What a request says about all its statements.
+/// Settings that apply to all statements of a request.
 #[derive(Debug, Clone, Default)]
 pub struct Asked {
-    /// The default names. Execution sees them only through [`Asked::resolve`].
+    /// The default database. Execution sees the defaults only through [`RequestContext::resolve`].
     pub database: String,
     pub retention_policy: String,
-    /// Who asks; `None` when nobody has to say.
+    /// The authenticated user, or `None` if authentication is not required.
     pub user: Option<UserInfo>,
-    /// Asked by GET: statements that change something get a warning.
+    /// Set for GET requests, in which mutating statements produce a warning.
     pub read_only: bool,
-    /// When the request came (monotonic): its statements share the time of `query-timeout`. `None`: each has it anew.
+    /// Monotonic arrival time of the request, whose statements share one `query-timeout`. If `None`, each
+    /// statement gets the full timeout.
     pub since_ns: Option<u64>,
 }
 
@@ -65,7 +66,7 @@ impl Asked {
     }
 }
 
-/// One per core; cheap to clone.
+/// A core's statement executor. Cheap to clone.
 #[derive(Clone)]
 pub struct Executor(Rc<Inner>);
 
@@ -86,12 +87,12 @@ struct Inner {
     log_kills: bool,
 }
 
-/// The work, or the error of the query's end from outside, whichever is first.
+/// Runs `run` until it completes or the query is canceled.
 async fn until_ended(control: &Control, run: impl Future<Output = Result<()>>) -> Result<()> {
     futures_lite::future::or(run, async { Err(control.ended().await) }).await
 }
 
-/// A future, and what is done when it first waits. Short queries never do.
+/// Awaits `run`, and calls `callback` the first time that it is pending. Short queries never are.
 async fn at_first_wait<T>(run: impl Future<Output = T>, first: impl FnOnce()) -> T {
     let (mut run, mut first) = (pin!(run), Some(first));
     poll_fn(move |cx| {
@@ -106,13 +107,13 @@ async fn at_first_wait<T>(run: impl Future<Output = T>, first: impl FnOnce()) ->
     .await
 }
 
-/// What a statement that starts now has left of the time for its request.
+/// Returns how much of the request's timeout remains for a statement that starts now.
 fn time_left(most: Duration, since_ns: Option<u64>, now_ns: u64) -> Duration {
     let spent_ns = since_ns.map_or(0, |since| now_ns.saturating_sub(since));
     most.saturating_sub(Duration::from_nanos(spent_ns))
 }
 
-/// Whether a statement changes anything. Asked by GET, such statements get a warning.
+/// Returns whether a statement modifies data or metadata. Such statements produce a warning in GET requests.
 pub fn is_change(statement: &Statement) -> bool {
     use Statement::*;
     match statement {
@@ -143,7 +144,7 @@ pub fn is_change(statement: &Statement) -> bool {
     }
 }
 
-/// Whether a statement's text contains a password.
+/// Returns whether a statement's text may contain a password.
 pub fn has_secret(statement: &Statement) -> bool {
     match statement {
         Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
@@ -155,7 +156,7 @@ pub fn has_secret(statement: &Statement) -> bool {
 }
 
 impl Executor {
-    /// `query_bytes` is the core's memory for queries.
+    /// Creates an executor. `query_bytes` is the size of the core's query memory pool.
     pub fn new(cores: Cores, config: &Rc<Config>, writer: Rc<Writer<Owners>>, query_bytes: u64) -> Self {
         let coordinator = &config.coordinator;
         let peers = Peers::default();
@@ -193,7 +194,7 @@ impl Executor {
         }))
     }
 
-    /// Memory that one query may hold on a core.
+    /// Returns the memory that one query may hold on a core.
     pub fn query_bytes_max(&self) -> u64 {
         self.0.limits.budget_bytes
     }
@@ -202,17 +203,17 @@ impl Executor {
         &self.0.tracker
     }
 
-    /// What statements cost that were asked of this core.
+    /// Returns the statistics of the statements that this core coordinated.
     pub fn statistics(&self) -> Vec<StatementStats> {
         self.0.statistics.list()
     }
 
-    /// What all nodes tell of themselves.
+    /// Returns the collector of node reports for the console.
     pub fn reports(&self) -> &Reports {
         &self.0.reports
     }
 
-    /// From now on other nodes are asked for what lies there. Once.
+    /// Enables queries to other nodes. Must be called at most once.
     pub fn join(&self, nodes: Rc<dyn Nodes>) {
         self.0.peers.join(nodes);
         if self.0.cores.this() == 0 {
@@ -220,20 +221,20 @@ impl Executor {
         }
     }
 
-    /// The way to other nodes; `None`: there are none.
+    /// Returns the RPC client for other nodes, or `None` outside a cluster.
     pub fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
         self.0.peers.nodes()
     }
 
-    /// This core has a newer catalogue.
+    /// Notifies the executor that this core has newer cluster metadata.
     pub fn catalogue_changed(&self) {
         if self.0.cores.this() == 0 {
             self.0.deletes.follow();
         }
     }
 
-    /// Answers another node about data of this one ([`Call::Scan`], [`Call::Catalog`], [`Call::Delete`]) and about queries that run
-    /// here ([`Call::Core`]). Dropping the future ends all work for it, but for a delete.
+    /// Handles an RPC for this node's data ([`Call::Scan`], [`Call::Catalog`], [`Call::Delete`]) or running
+    /// queries ([`Call::Core`]). Dropping the future cancels the work, except for a delete.
     pub fn serve(&self, call: Call, body: Vec<u8>, mut answer: Box<dyn Answer>) -> LocalFuture<()> {
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
@@ -248,12 +249,13 @@ impl Executor {
                 Call::Delete => inner.deletes.serve(&body, &mut *answer).await,
                 _ => inner.source.serve(call, &body, &mut *answer).await,
             };
-            // Otherwise nobody waits for the rest.
+            // A failed send means that the caller is no longer waiting.
             let _ = sent;
         })
     }
 
-    /// Executes one statement; its answer goes to `sink`. Dropping the future ends the statement on every core.
+    /// Executes one statement and writes its result to `sink`. Dropping the future cancels the statement on
+    /// every core.
     pub async fn execute<S: ResultSink>(
         &self,
         resolved: &ResolvedStatement,
@@ -271,7 +273,7 @@ impl Executor {
         };
         let tracked = inner.tracker.begin(&asked.database, control.clone(), started_ns, standing)?;
         if standing == Standing::Free {
-            // It may list itself.
+            // Set the text now, because SHOW QUERIES lists itself.
             tracked.name(shown(statement));
         }
         let counters = inner.cores.counters();
@@ -299,7 +301,7 @@ impl Executor {
         if result.is_ok() && source.may_lack_rows() {
             result = sink.message("warning", MAY_LACK_ROWS).await;
         }
-        // What other cores did for it and nobody waits for ends now: whoever asks next finds its memory free.
+        // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
         cores.cancelled_are_over().await;
         let took_ns = runtime.monotonic_ns() - started_ns;
         counters::add(&counters.query_duration_ns, took_ns);
@@ -322,18 +324,19 @@ impl Executor {
         match &result {
             Err(QueryError::Timeout) if inner.log_timeouts => {
                 let query = shown(statement);
-                tracing::warn!(%query, database = %asked.database, "query ended: it took too long");
+                tracing::warn!(%query, database = %asked.database, "query timed out");
             }
             Err(QueryError::Killed) if inner.log_kills => {
                 let query = shown(statement);
-                tracing::info!(%query, database = %asked.database, "query ended: it was killed");
+                tracing::info!(%query, database = %asked.database, "query was killed");
             }
             _ => {}
         }
         result
     }
 
-    /// A catalogue that lags behind the others' never says that something does not exist.
+    /// Runs a statement. After a "not found" error, catches up with the cluster metadata and retries once if
+    /// it changed, so that stale metadata never causes that error.
     async fn run_up_to_date<S: ResultSink>(
         &self,
         statement: &ResolvedStatement,
@@ -405,14 +408,14 @@ impl Executor {
     }
 }
 
-/// A statement as lists and logs show it: without passwords, and of a long one its beginning.
+/// Formats a statement for listings and logs, without passwords and truncated if it is long.
 fn shown(statement: &Statement) -> String {
     beginning(statement, SHOWN_BYTES_MAX)
 }
 
 fn beginning(statement: &Statement, bytes_max: usize) -> String {
     let mut text = Beginning { text: String::new(), bytes_max };
-    // It fails where the text is long enough.
+    // The writer returns an error to stop formatting at the limit.
     let _ = write!(text, "{statement}");
     text.text
 }
@@ -459,9 +462,9 @@ mod tests {
         assert_eq!(left(Some(1_000), 1_000), 100);
         assert_eq!(left(Some(1_000), 1_030), 70);
         assert_eq!(left(Some(1_000), 1_100), 0);
-        assert_eq!(left(Some(1_000), 5_000), 0, "the time is over before the statement begins");
+        assert_eq!(left(Some(1_000), 5_000), 0, "the timeout expired before the statement started");
         assert_eq!(left(Some(1_000), 900), 100);
-        assert_eq!(left(None, 5_000), 100, "each has it anew");
+        assert_eq!(left(None, 5_000), 100, "each statement gets the full timeout");
     }
 
     #[test]
@@ -473,7 +476,7 @@ mod tests {
             block_on(until_ended(&control, run))
         };
         assert_eq!(ended(true, None), Ok(()));
-        assert_eq!(ended(true, Some(End::Killed)), Ok(()), "it was done before");
+        assert_eq!(ended(true, Some(End::Killed)), Ok(()), "the query had already finished");
         assert_eq!(ended(false, Some(End::Killed)), Err(QueryError::Killed));
         assert_eq!(ended(false, Some(End::Timeout)), Err(QueryError::Timeout));
     }

@@ -1,4 +1,4 @@
-//! SELECT … INTO: the rows of an answer written back as points, through the write path.
+//! SELECT … INTO: writes result rows back as points through the write path.
 
 use std::rc::Rc;
 
@@ -13,14 +13,14 @@ use crate::query::error::QueryError;
 use crate::query::into::{PointRows, PointWriter};
 use crate::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
 
-/// Writes rows of a SELECT.
+/// Writes the result rows of a SELECT.
 pub struct IntoWriter<'a> {
     writer: &'a Rc<Writer<Owners>>,
     cores: &'a Cores,
     pace: Pace,
 }
 
-/// Nanoseconds, about, that a field of a row takes.
+/// Approximate CPU cost of one field of a row, in nanoseconds.
 const FIELD_NS: u64 = 50;
 
 impl<'a> IntoWriter<'a> {
@@ -29,7 +29,7 @@ impl<'a> IntoWriter<'a> {
     }
 }
 
-/// Adds a point of the values that a row has and that can be stored; without one there is none.
+/// Adds a point with the row's storable values. Adds nothing if the row has none.
 fn add(points: &mut Points, series: Series, rows: &PointRows<'_>, row: usize) {
     let values = rows.fields.iter().zip(rows.columns).filter_map(|(name, column)| {
         let value = column.get(row)?;

@@ -1,8 +1,8 @@
-//! Statements that change something, dispatched by kind.
+//! Statement execution, dispatched by statement type.
 //!
-//! [`execute`] runs every statement but SELECT and EXPLAIN, which are the read path's. What a statement may do is decided
-//! before, by [`privilege`]. Changes go to the catalogue as commands and to the cores as requests, both through
-//! [`Environment`], so that all of it runs against a catalogue in memory too.
+//! [`execute`] runs every statement except SELECT and EXPLAIN, which use the read path. [`privilege`]
+//! authorizes statements beforehand. Metadata commands and requests to cores go through [`Environment`], so
+//! tests can run statements against in-memory metadata.
 
 pub mod credentials;
 mod ddl;
@@ -38,16 +38,16 @@ use crate::query::show::meta::NodesNow;
 use crate::query::{DataSource, show};
 use running::{Rejects, Running};
 
-/// What a request says about all of its statements.
+/// Per-request state for executing statements.
 #[derive(Debug, Clone)]
 pub struct Context {
-    /// Who asks; `None` when nobody has to say.
+    /// The authenticated user, or `None` if authentication is not required.
     pub user: Option<UserInfo>,
-    /// ns.
+    /// The current time in nanoseconds since the Unix epoch.
     pub now: i64,
     /// Bytes of memory one statement may hold on each core.
     pub budget_bytes: u64,
-    /// What its lists are worked through by.
+    /// The yield budget for iterating over long lists.
     pub pace: Rc<Pace>,
 }
 
@@ -67,48 +67,50 @@ impl Context {
     }
 }
 
-/// What statements need from the server around them.
+/// The server operations that statements depend on.
 pub trait Environment {
-    /// The newest catalogue this core has.
+    /// Returns this core's latest cluster metadata.
     fn meta(&self) -> Arc<Data>;
 
-    /// Whether a new database gets a retention policy without being told.
+    /// Returns whether new databases get a default retention policy automatically.
     fn retention_autocreate(&self) -> bool;
 
-    /// Has a command decided. When this answers, [`Environment::meta`] shows its effect on every core of the node.
+    /// Commits a metadata command. When this returns, [`Environment::meta`] reflects it on every core of the
+    /// node.
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError>;
 
-    /// [`password::hash`], on a thread that may be busy for long.
+    /// Runs [`password::hash`] on a thread that may block.
     async fn hash_password(&self, password: String) -> Result<String>;
 
-    /// [`password::verify`], likewise.
+    /// Runs [`password::verify`] on a thread that may block.
     async fn verify_password(&self, password: String, hash: String) -> Result<bool>;
 
-    /// Deletes on all nodes that have data of the database. Goes on to its end whoever waits for it.
+    /// Runs a delete on all nodes that hold data of the database. The delete continues if the future is
+    /// dropped.
     async fn delete(&self, target: DeleteTarget) -> Result<()>;
 
-    /// Whether nothing is heard of a node.
+    /// Returns whether a node is unreachable.
     fn is_away(&self, node: NodeId) -> bool;
 
-    /// Has the owners remove shards that the catalogue does not know any more.
+    /// Removes shards that were dropped from the metadata from their owners.
     async fn remove_shards(&self, shards: Vec<(ShardGroupId, ShardId)>) -> Result<()>;
 
-    /// What the catalogue does not tell of the nodes.
+    /// Returns the live node status that is not part of the metadata.
     async fn nodes_now(&self) -> NodesNow;
 
-    /// Those of all nodes.
+    /// Lists the running queries of all nodes.
     async fn running_queries(&self) -> Result<Running>;
 
-    /// Lines that were refused, by any node: for a database, or all.
+    /// Lists the lines that any node rejected for `database`, or for all databases if it is empty.
     async fn rejects(&self, database: &str) -> Result<Rejects>;
 
-    /// `host`: the node that is meant. Fails with "no such query id: n" or "already killed".
+    /// Kills a query, on the node `host` if given. Fails with "no such query id: n" or "already killed".
     async fn kill_query(&self, id: u64, host: Option<&str>) -> Result<()>;
 
-    /// SHOW STATS, sorted by name; of one module if named.
+    /// Returns the SHOW STATS series sorted by name, optionally for one module.
     async fn statistics(&self, module: Option<&str>) -> Result<Vec<Series>>;
 
-    /// SHOW DIAGNOSTICS, sorted by name; of one module if named.
+    /// Returns the SHOW DIAGNOSTICS series sorted by name, optionally for one module.
     async fn diagnostics(&self, module: Option<&str>) -> Result<Vec<Series>>;
 }
 
@@ -118,7 +120,7 @@ impl From<MetaError> for QueryError {
     }
 }
 
-/// Executes one statement; its answer goes to `sink`.
+/// Executes one statement and writes its result to `sink`.
 pub async fn execute(
     resolved: &ResolvedStatement,
     context: &Context,
@@ -217,7 +219,7 @@ pub async fn execute(
             let mut running = environment.running_queries().await?;
             running.queries.retain(|query| context.may_read(&query.database));
             for node in &running.silent {
-                let warning = format!("node {node} does not answer: its queries are not listed");
+                let warning = format!("node {node} is unreachable: its queries are not listed");
                 sink.message("warning", &warning).await?;
             }
             show::meta::queries(&running.queries, sink).await
@@ -225,7 +227,7 @@ pub async fn execute(
         Statement::ShowRejects { .. } => {
             let found = environment.rejects(resolved.database()).await?;
             for node in &found.silent {
-                let warning = format!("node {node} does not answer: what it refused is not listed");
+                let warning = format!("node {node} is unreachable: its rejected lines are not listed");
                 sink.message("warning", &warning).await?;
             }
             show::meta::rejects(&found.rejects, sink).await

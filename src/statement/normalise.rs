@@ -17,8 +17,8 @@ pub fn check(select: &SelectStatement, meta: &Data) -> Result<()> {
     select.target.iter().try_for_each(|target| location(&target.measurement, meta).map(|_| ()))
 }
 
-/// Names the retention policy of every source and target, and checks that it exists. A continuous query with a
-/// missing policy would fail on every run, and only the log would show it.
+/// Sets an explicit retention policy on every source and target, and checks that it exists. A continuous
+/// query with a missing policy would fail on every run, and only the log would show it.
 pub fn pin_policies(select: &mut SelectStatement, meta: &Data) -> Result<()> {
     for source in &mut select.sources {
         match source {

@@ -1,23 +1,25 @@
-//! Password hashes: argon2id in PHC text form, and bcrypt of users who came from an InfluxDB, until they get another password.
+//! Password hashing with argon2id, in PHC string format. Users imported from InfluxDB keep their bcrypt
+//! hashes until their password changes.
 //!
-//! Both functions take tens of milliseconds and 19 MiB on purpose: they run on the control thread, never on a core.
+//! Both functions deliberately take tens of milliseconds and 19 MiB, so they run on the control thread, never
+//! on a core.
 
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
 
-/// The scheme's recommended parameters: 19 MiB, 2 passes, 1 lane.
+/// Returns a hasher with the recommended parameters: 19 MiB, 2 passes, 1 lane.
 fn scheme() -> Argon2<'static> {
     Argon2::new(Algorithm::Argon2id, Version::V0x13, Params::default())
 }
 
-/// Hashes a password. `salt` is random.
+/// Hashes a password. `salt` must be random.
 pub fn hash(password: &str, salt: [u8; 16]) -> Result<String, String> {
     let salt = SaltString::encode_b64(&salt).map_err(|error| error.to_string())?;
     let hash = scheme().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?;
     Ok(hash.to_string())
 }
 
-/// Whether `hash` was made of this password. A hash that is none fits no password.
+/// Returns whether `password` matches `hash`. A malformed hash matches no password.
 pub fn verify(password: &str, hash: &str) -> bool {
     if hash.starts_with("$2") {
         return bcrypt::verify(password, hash).unwrap_or(false);
@@ -31,7 +33,7 @@ mod tests {
 
     #[test]
     fn hashes_of_an_influxdb_are_checked() {
-        // Made by influxd for "secret" would take its cost of 10; this has the least there is.
+        // influxd uses cost 10. The minimum cost keeps the test fast.
         let hash = bcrypt::hash_with_salt("secret", 4, [7; 16])
             .expect("hashes")
             .format_for_version(bcrypt::Version::TwoA);

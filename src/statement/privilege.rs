@@ -1,4 +1,5 @@
-//! What a statement may be executed by: pure functions from statements to privileges, and from users to refusals.
+//! Authorization: pure functions that compute the privileges a statement requires and check them against a
+//! user.
 
 use std::fmt;
 
@@ -6,14 +7,14 @@ use crate::influxql::ResolvedStatement;
 use crate::influxql::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
 use crate::meta::{Data, Privilege, UserInfo};
 
-/// One thing a user must have.
+/// A privilege that a statement requires.
 enum Requirement<'a> {
     Admin,
     /// A privilege on a database. Only administrators have one on the empty name.
     Database(Privilege, &'a str),
 }
 
-/// Returns everything that a user who is not an administrator must have.
+/// Returns the privileges that a non-admin user needs to run the statement.
 fn required(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
     use Statement::*;
     let on_database = |privilege| vec![Requirement::Database(privilege, resolved.database())];
@@ -52,7 +53,7 @@ fn required(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | ShowDiagnostics { .. }
         | KillQuery { .. } => vec![Requirement::Admin],
 
-        // Without a database it lists the lines of all databases.
+        // Without a database, the statement lists the rejected lines of all databases.
         ShowRejects { .. } if resolved.database().is_empty() => vec![Requirement::Admin],
         ShowRejects { .. }
         | Delete(_)
@@ -100,7 +101,7 @@ fn on_select(select: &SelectStatement) -> Vec<Requirement<'_>> {
     all
 }
 
-/// Why a query is refused. Clients see `error authorizing query: ` before it.
+/// An authorization failure. Clients see it prefixed with `error authorizing query: `.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotAuthorized(String);
 

@@ -1,5 +1,5 @@
-//! What each node tells of itself to people who look at the cluster: as JSON, which only the console reads. Whoever is asked
-//! passes the others' texts on as they are.
+//! Per-node JSON reports that only the console reads. The node that handles the request forwards the other
+//! nodes' JSON unchanged.
 
 use std::time::Duration;
 
@@ -17,22 +17,22 @@ use crate::meta::{Data, NodeInfo};
 use crate::query::source::peers::Peers;
 use crate::stats::{self, history};
 
-/// Who has not answered by then is shown as silent.
+/// A node that does not respond within this time is shown as unreachable.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// Statements told of a node: beyond the first hundreds nobody looks.
+/// Maximum statements in a node's report. Only the most expensive ones are of interest.
 const STATEMENTS_TOLD_MAX: usize = 200;
 
-/// What is asked.
+/// The kind of report to produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
-    /// How the node is, and how it was since a time (ms).
+    /// Current health, and its history since `since_ms`.
     Health { since_ms: i64 },
-    /// What its log says that somebody should see.
+    /// Recent warnings and errors from the log.
     Warnings,
-    /// What statements cost.
+    /// Statement statistics.
     Statements,
-    /// What runs, with the memory it holds.
+    /// Running queries and their memory use.
     Queries,
 }
 
@@ -55,12 +55,12 @@ impl Coded for Topic {
             2 => Self::Warnings,
             3 => Self::Statements,
             4 => Self::Queries,
-            _ => return Err(Malformed("topic of a report")),
+            _ => return Err(Malformed("report topic")),
         })
     }
 }
 
-/// What this node tells.
+/// Returns this node's report as JSON.
 pub async fn here(cores: &Cores, topic: Topic) -> String {
     let told = match topic {
         Topic::Health { since_ms } => health(cores, since_ms).await,
@@ -127,7 +127,7 @@ async fn queries(cores: &Cores) -> Value {
     told.collect()
 }
 
-/// One node's way to the reports of all.
+/// Collects reports from all nodes.
 pub struct Reports {
     cores: Cores,
     peers: Peers,
@@ -138,7 +138,8 @@ impl Reports {
         Self { cores, peers }
     }
 
-    /// A JSON list with an element for each node: its id, names and state, and what it tells, `null` of one that does not answer.
+    /// Returns a JSON array with each node's ID, addresses, state and report. The report is `null` if the
+    /// node does not respond.
     pub async fn of_all_nodes(&self, data: &Data, topic: Topic) -> String {
         let asked = data.nodes.iter().map(|node| self.of_node(node, topic)).collect();
         format!("[{}]", together(asked).await.join(","))

@@ -1,7 +1,7 @@
-//! The queries that run on all nodes: listed by each, and ended from each.
+//! Lists and kills running queries across the cluster.
 //!
-//! Ids are unique on a node, not in a cluster. An id without a host means this node's query, else that of the only other node that has
-//! one with it.
+//! Query IDs are unique per node, not per cluster. An ID without a host refers to the local query with that
+//! ID, or else to the query on the only other node that has one.
 
 use std::time::Duration;
 
@@ -19,16 +19,16 @@ use crate::query::show::meta::{RunningNode, RunningQuery};
 use crate::query::source::peers::Peers;
 use crate::write::late;
 
-/// A node that does not tell by then what runs there is left out, and named.
+/// A node that does not respond within this time is omitted from the result and named in a warning.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// What a node is asked about its queries, and of itself: the body of [`Call::Core`].
+/// The body of a [`Call::Core`] RPC: a request about a node's queries or status.
 #[derive(Debug, PartialEq)]
 pub enum Question {
     List,
     Kill(u64),
     Tell(Topic),
-    /// For a database, or all.
+    /// Lists rejected lines for a database, or for all databases if the name is empty.
     Rejects(String),
     /// Replaces the node's watches for late points, and returns what the old ones recorded.
     ExchangeLate(Vec<LateWatch>),
@@ -64,13 +64,13 @@ impl Coded for Question {
             3 => Self::Tell(Coded::take(bytes)?),
             4 => Self::Rejects(Coded::take(bytes)?),
             5 => Self::ExchangeLate(Coded::take(bytes)?),
-            _ => return Err(Malformed("question about queries")),
+            _ => return Err(Malformed("node request")),
         })
     }
 }
 
 impl Coded for QueryInfo {
-    /// Without the memory, which the first releases do not know.
+    /// Omits the memory usage, which the first releases cannot decode.
     fn put(&self, out: &mut Vec<u8>) {
         let Self { id, text, database, duration_ns, is_killed, memory_bytes: _ } = self;
         id.put(out);
@@ -94,7 +94,7 @@ impl Coded for QueryInfo {
 
 coded_enum!(KillOutcome { 0 => Killed, 1 => AlreadyKilled, 2 => Unknown });
 
-/// Answers another node; `None`: its release asks what this one does not know.
+/// Handles a request from another node. Returns `None` if this release cannot decode it.
 pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     Some(match whole(body).ok()? {
         Question::List => bytes_of(&queries_here(cores).await.ok()),
@@ -115,24 +115,24 @@ pub async fn queries_here(cores: &Cores) -> Result<Vec<QueryInfo>, Error> {
 }
 
 async fn kill_here(cores: &Cores, id: u64) -> Result<KillOutcome, Error> {
-    // The core that gave the id out.
+    // The ID determines the core that assigned it.
     let core = (id.wrapping_sub(1) % cores.count() as u64) as usize;
     cores.kill_query(core, id).await
 }
 
-/// What runs, and the nodes that did not tell.
+/// The running queries, and the nodes that did not respond.
 pub struct Running {
     pub queries: Vec<RunningQuery>,
     pub silent: Vec<String>,
 }
 
-/// What was refused, the newest first, and the nodes that did not tell.
+/// The rejected lines, newest first, and the nodes that did not respond.
 pub struct Rejects {
     pub rejects: Vec<Reject>,
     pub silent: Vec<String>,
 }
 
-/// All nodes' queries as one of them sees them.
+/// A node's access to the queries of the whole cluster.
 pub struct Queries {
     cores: Cores,
     peers: Peers,
@@ -143,7 +143,7 @@ impl Queries {
         Self { cores, peers }
     }
 
-    /// Whether nothing is heard of a node.
+    /// Returns whether a node is unreachable.
     pub fn is_away(&self, node: NodeId) -> bool {
         node != NodeId(self.cores.node()) && !self.peers.is_there(node)
     }
@@ -197,7 +197,7 @@ impl Queries {
         Ok(Rejects { rejects: found, silent })
     }
 
-    /// `own`: names of this node. `host`: the node that is meant, if any is named.
+    /// Kills a query, on the node `host` if given. `local_names` are the host names of this node.
     pub async fn kill(&self, data: &Data, own: &[&str], id: u64, host: Option<&str>) -> Result<()> {
         let this = NodeId(self.cores.node());
         let host = host.filter(|host| !host.is_empty());
@@ -216,9 +216,10 @@ impl Queries {
             }
             outcome = match &others[..] {
                 [] => KillOutcome::Unknown,
-                [node] => self.ask(node.id, Question::Kill(id)).await.ok_or_else(|| {
-                    QueryError::statement(format!("node {} does not answer", name_of(node)))
-                })?,
+                [node] => self
+                    .ask(node.id, Question::Kill(id))
+                    .await
+                    .ok_or_else(|| QueryError::statement(format!("node {} is unreachable", name_of(node))))?,
                 _ => {
                     let hosts: Vec<&str> = others.iter().map(|node| name_of(node)).collect();
                     let hosts = hosts.join(", ");
@@ -235,7 +236,7 @@ impl Queries {
         }
     }
 
-    /// Those of the nodes that have a query with this id.
+    /// Returns the nodes that are running a query with this ID.
     async fn that_run<'a>(&self, nodes: Vec<&'a NodeInfo>, id: u64) -> Vec<&'a NodeInfo> {
         let asked = nodes.iter().map(|node| self.ask::<Vec<QueryInfo>>(node.id, Question::List));
         let lists = together(asked.collect()).await;
@@ -244,19 +245,19 @@ impl Queries {
         nodes.into_iter().zip(lists).filter_map(|(node, queries)| runs(queries).then_some(node)).collect()
     }
 
-    /// `None`: no answer.
+    /// Sends a request to a node. Returns `None` if there is no valid response.
     async fn ask<T: Coded>(&self, node: NodeId, question: Question) -> Option<T> {
         let answer = self.peers.nodes()?.call(node, Call::Core, bytes_of(&question), ANSWER_MAX).await;
         whole::<Option<T>>(&answer.ok()?).ok()?
     }
 }
 
-/// What lists show of a node.
+/// Returns the address that identifies a node in listings.
 pub fn name_of(node: &NodeInfo) -> &str {
     if node.tcp_address.is_empty() { &node.http_address } else { &node.tcp_address }
 }
 
-/// By one of its addresses, with or without the port.
+/// Returns whether `host` is one of the node's addresses, with or without the port.
 fn is_named(node: &NodeInfo, host: &str) -> bool {
     [&node.tcp_address, &node.http_address].into_iter().any(|address| {
         address == host || address.rsplit_once(':').is_some_and(|(name, _)| !name.is_empty() && name == host)

@@ -1,4 +1,4 @@
-//! What statements cost since the start: by database, and by text without literals. One per core; ends with it.
+//! Per-core statement statistics since startup, grouped by database and by statement text without literals.
 
 use std::cell::RefCell;
 
@@ -7,19 +7,20 @@ use hashbrown::HashMap;
 use crate::cores::{StatementExample, StatementStats};
 use crate::influxql::{bounded_name, without_literals};
 
-/// Texts kept on a core. When there are more, the one that cost least so far makes room: what keeps the server busy stays.
+/// Maximum entries per core. The entry with the lowest total time is evicted first, so expensive statements
+/// remain.
 const STATEMENTS_MAX: usize = 500;
 
-/// Longest example. It bounds the examples of a core to 2 MB.
+/// Maximum length of an example. Limits the examples of a core to 2 MB.
 const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Default)]
 pub struct Statistics {
-    /// By database and text.
+    /// Keyed by database and statement text.
     known: RefCell<HashMap<(String, String), StatementStats>>,
 }
 
-/// How one statement went.
+/// The measurements of one statement execution.
 pub struct Run<'a> {
     pub retention_policy: &'a str,
     pub took_ns: u64,
@@ -29,8 +30,9 @@ pub struct Run<'a> {
 }
 
 impl Statistics {
-    /// `text` is the statement as lists show it. `example` returns its complete text, or `None` if that
-    /// must not be kept; it is called only for a run that is slower than the stored example.
+    /// Records an execution. `text` is the possibly truncated statement. `example` returns the complete text,
+    /// or `None` if it must not be stored, and is called only if this execution is slower than the stored
+    /// example.
     pub fn note(&self, database: &str, text: &str, run: &Run, example: impl FnOnce() -> Option<String>) {
         let mut known = self.known.borrow_mut();
         let key = (bounded_name(database).to_owned(), without_literals(text));
@@ -49,7 +51,7 @@ impl Statistics {
         stats.longest_ns = stats.longest_ns.max(run.took_ns);
         stats.memory_bytes = stats.memory_bytes.max(run.memory_bytes);
         stats.last_ms = stats.last_ms.max(run.ended_ms);
-        if stats.example.as_ref().is_none_or(|known| known.took_ns < run.took_ns)
+        if stats.example.as_ref().is_none_or(|stored| stored.took_ns < run.took_ns)
             && let Some(text) = example().filter(|text| text.len() <= EXAMPLE_BYTES_MAX)
         {
             let retention_policy = bounded_name(run.retention_policy).to_owned();
@@ -62,7 +64,7 @@ impl Statistics {
     }
 }
 
-/// The statistics of all cores as those of one, the costliest first.
+/// Merges the statistics of all cores, sorted by descending total time.
 pub fn merged(of_cores: impl IntoIterator<Item = StatementStats>) -> Vec<StatementStats> {
     let mut all: HashMap<(String, String), StatementStats> = HashMap::new();
     for stats in of_cores {

@@ -1,4 +1,4 @@
-//! Statements against a catalogue and cores in memory, with answers recorded from influxd 1.6.7.
+//! Runs statements against in-memory metadata and cores. Expected results were recorded from influxd 1.6.7.
 
 use std::cell::RefCell;
 
@@ -12,12 +12,12 @@ use crate::query::result::Collected;
 use crate::query::show::meta::{RunningNode, RunningQuery};
 use crate::query::show::tests::{Catalog, print};
 
-/// A server of one core: the catalogue decides at once, cores only note what they are asked.
+/// A fake single-core server that commits metadata commands immediately and only records requests to cores.
 struct Server {
     catalog: Catalog,
     deletes: RefCell<Vec<DeleteTarget>>,
     removed_shards: RefCell<Vec<(ShardGroupId, ShardId)>>,
-    /// Whether it is one of several.
+    /// Whether to simulate a node of a cluster.
     tells_nodes: bool,
 }
 
@@ -148,7 +148,7 @@ fn databases_and_policies_are_made_changed_and_dropped() {
         ("CREATE DATABASE db2 WITH DURATION 2d", ""),
         ("CREATE DATABASE \"a/b\"", "error: invalid name"),
         ("CREATE DATABASE \"\"", "error: invalid name"),
-        // In the order they were made.
+        // Databases are listed in creation order.
         ("CREATE DATABASE a", ""),
         ("SHOW DATABASES", "databases: db0, db2, a"),
         ("DROP DATABASE a", ""),
@@ -356,7 +356,7 @@ fn where_there_are_several_nodes_queries_are_listed_with_theirs_and_who_is_silen
     );
     let columns = ["qid", "node_id", "tcp_host", "query", "database", "duration", "status"];
     assert!(sink.series[0].columns.iter().eq(columns.iter().map(|name| name.as_bytes())));
-    let warning = "node h3:8088 does not answer: its queries are not listed";
+    let warning = "node h3:8088 is unreachable: its queries are not listed";
     assert_eq!(sink.messages, [("warning".to_owned(), warning.to_owned())]);
 }
 

@@ -4,7 +4,7 @@ use super::{Environment, Result, ddl};
 use crate::influxql::ast::Privilege;
 use crate::meta::{Command, MetaError, Privilege as Granted};
 
-/// Creating a user again with the same password and rights is no error.
+/// Creates a user. Succeeds if the user already exists with the same password and admin flag.
 pub async fn create(environment: &impl Environment, name: &str, password: &str, admin: bool) -> Result<()> {
     if name.is_empty() {
         return Err(MetaError::UsernameRequired.into());
@@ -40,7 +40,7 @@ pub async fn set_privilege(
     ddl::propose(environment, command).await
 }
 
-/// Takes away a part of what was granted; what is left, even nothing, stays listed.
+/// Revokes a privilege. The remaining privilege stays listed, even if it is `NO PRIVILEGES`.
 pub async fn revoke(
     environment: &impl Environment,
     user: &str,
@@ -59,7 +59,7 @@ pub async fn revoke(
     set_privilege(environment, user, database, left).await
 }
 
-/// The catalogue's word for the language's.
+/// Converts an InfluxQL privilege to its metadata representation.
 pub fn granted(privilege: Privilege) -> Granted {
     match privilege {
         Privilege::None => Granted::None,
