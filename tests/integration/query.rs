@@ -1,4 +1,4 @@
-//! Answers of InfluxDB that are easily got wrong, as influxd 1.6.7 gave them.
+//! Query edge cases, with expected results recorded from influxd 1.6.7.
 
 use crate::support::{Node, wait_until};
 
@@ -14,51 +14,51 @@ cpu,host=b f=2.5,i=12i 25000000000\n\
 cpu,host=b f=4.5,i=14i 45000000000\n\
 odd,tag=z only=\"x\" 3000000000\n";
 
-/// What is shown, the query, the answer.
+/// Each case is a description, a query and the expected result.
 const ANSWERS: &[(&str, &str, &str)] = &[
     (
-        "groups of a descending answer come in descending order",
+        "ORDER BY time DESC also reverses the groups",
         "SELECT f FROM cpu WHERE time < 11s GROUP BY host ORDER BY time DESC",
         r#""series":[{"name":"cpu","tags":{"host":"b"},"columns":["time","f"],"values":[[5000000000,0.5]]},{"name":"cpu","tags":{"host":"a"},"columns":["time","f"],"values":[[10000000000,1],[0,4]]}]"#,
     ),
     (
-        "SLIMIT takes tag sets in the order of the tags they have",
+        "SLIMIT orders tag sets by the tags that are present",
         "SELECT count(f) FROM cpu GROUP BY dc, host SLIMIT 1",
         r#""series":[{"name":"cpu","tags":{"dc":"x","host":"a"},"columns":["time","count"],"values":[[0,6]]}]"#,
     ),
     ("SOFFSET without SLIMIT leaves nothing", "SELECT f FROM cpu GROUP BY host SOFFSET 1", ""),
     (
-        "a subquery's raw rows fall into the windows of the query around",
+        "raw subquery rows are grouped into the outer query's windows",
         "SELECT sum(x) FROM (SELECT f * 2 AS x FROM cpu) WHERE time >= 0 AND time < 40s GROUP BY time(20s)",
         r#""series":[{"name":"cpu","columns":["time","sum"],"values":[[0,11],[20000000000,13]]}]"#,
     ),
     (
-        "a zone is not that of the subquery's windows",
+        "the outer time zone does not apply to subquery windows",
         "SELECT * FROM (SELECT count(f) AS x FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(5h)) tz('Asia/Kolkata')",
         r#""series":[{"name":"cpu","columns":["time","x"],"values":[[0,9]]}]"#,
     ),
     (
-        "one window more is read for a moving average",
+        "moving_average reads one extra window",
         "SELECT moving_average(mean(f), 3) FROM cpu WHERE time >= 20s AND time < 60s GROUP BY time(10s)",
         r#""series":[{"name":"cpu","columns":["time","moving_average"],"values":[[30000000000,1.9166666666666667],[40000000000,2.6666666666666665],[50000000000,3.75]]}]"#,
     ),
     (
-        "top gives its rows in ascending order",
+        "top returns rows in ascending time order",
         "SELECT top(f, 3) FROM cpu ORDER BY time DESC",
         r#""series":[{"name":"cpu","columns":["time","top"],"values":[[0,4],[45000000000,4.5],[50000000000,5]]}]"#,
     ),
     (
-        "distinct gives its values in ascending order",
+        "distinct returns values in ascending time order",
         "SELECT distinct(i) FROM cpu WHERE host = 'a' ORDER BY time DESC",
         r#""series":[{"name":"cpu","columns":["time","distinct"],"values":[[0,7],[0,2],[0,9],[0,4]]}]"#,
     ),
     (
-        "bottom sees as many rows as LIMIT and one more",
+        "bottom reads only LIMIT + 1 rows",
         "SELECT bottom(f, 1) FROM cpu LIMIT 1",
         r#""series":[{"name":"cpu","columns":["time","bottom"],"values":[[5000000000,0.5]]}]"#,
     ),
     (
-        "the deviation of one value is a number that is none",
+        "stddev of a single value is NaN",
         "SELECT stddev(f) - 1 FROM cpu WHERE time >= 0 AND time < 30s GROUP BY time(10s) fill(0)",
         r#""series":[{"name":"cpu","columns":["time","stddev"],"values":[[0,1.4748737341529163],[10000000000,null],[20000000000,0.06066017177982119]]}]"#,
     ),
@@ -68,78 +68,78 @@ const ANSWERS: &[(&str, &str, &str)] = &[
         r#""series":[{"name":"cpu","columns":["time","cumulative_sum","difference"],"values":[[0,4,null],[10000000000,5,0],[20000000000,null,-5]]}]"#,
     ),
     (
-        "a number fills text columns too",
+        "a numeric fill also applies to string columns",
         "SELECT max(f), s FROM cpu WHERE time >= 0 AND time < 80s AND host = 'a' GROUP BY time(20s) fill(7)",
         r#""series":[{"name":"cpu","columns":["time","max","s"],"values":[[0,4,"s0"],[20000000000,3,"s1"],[40000000000,5,"s1"],[60000000000,7,7]]}]"#,
     ),
     (
-        "fill(previous) carries fields along",
+        "fill(previous) also applies to auxiliary fields",
         "SELECT max(f), s FROM cpu WHERE time >= 0 AND time < 80s AND host = 'a' GROUP BY time(20s) fill(previous)",
         r#""series":[{"name":"cpu","columns":["time","max","s"],"values":[[0,4,"s0"],[20000000000,3,"s1"],[40000000000,5,"s1"],[60000000000,5,"s1"]]}]"#,
     ),
     (
-        "types that do not fit are shown",
+        "the error names the incompatible types",
         "SELECT f * s FROM cpu",
         r#""error":"type error: f::float * s::string: incompatible types: float and string""#,
     ),
     (
-        "a window that begins before the range ends the answer",
+        "a window that starts before the time range ends the result",
         "SELECT mean(x) FROM (SELECT max(f) AS x FROM cpu GROUP BY time(20s)) WHERE time >= 30s",
         "",
     ),
     (
-        "a percentile without a value ends the answer",
+        "a percentile without a value ends the result",
         "SELECT percentile(f, 10) FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(10s)",
         "",
     ),
     (
-        "inner tags come window by window",
+        "subquery series are interleaved by window",
         "SELECT x FROM (SELECT last(f) AS x FROM cpu WHERE time >= 0 AND time < 40s GROUP BY time(20s), host)",
         r#""series":[{"name":"cpu","columns":["time","x"],"values":[[0,1],[0,0.5],[20000000000,3],[20000000000,2.5]]}]"#,
     ),
     (
-        "inner series without windows come by their tags",
+        "subquery series without windows are ordered by tags",
         "SELECT x FROM (SELECT max(f) AS x FROM cpu GROUP BY host)",
         r#""series":[{"name":"cpu","columns":["time","x"],"values":[[50000000000,5],[45000000000,4.5]]}]"#,
     ),
     (
-        "a fill of an inner series begins anew at every change of tags",
+        "subquery fill restarts whenever the tags change",
         "SELECT count(x) FROM (SELECT max(f) AS x FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(20s), host fill(0))",
         r#""series":[{"name":"cpu","columns":["time","count"],"values":[[0,18]]}]"#,
     ),
     (
-        "integers divided are integers to the query around",
+        "integer division in a subquery yields integers in the outer query",
         "SELECT x FROM (SELECT i / 4 AS x FROM cpu WHERE host = 'a')",
         r#""series":[{"name":"cpu","columns":["time","x"],"values":[[0,1],[10000000000,1],[20000000000,0],[30000000000,2],[40000000000,1],[50000000000,1]]}]"#,
     ),
     (
-        "an integral of integers stands at the beginning of its range",
+        "an integer integral has the timestamp of the range start",
         "SELECT integral(i) FROM cpu WHERE host = 'a' AND time >= 10s",
         r#""series":[{"name":"cpu","columns":["time","integral"],"values":[[10000000000,205]]}]"#,
     ),
     (
-        "an integral of floats stands at zero",
+        "a float integral has timestamp zero",
         "SELECT integral(f) FROM cpu WHERE host = 'a' AND time >= 10s",
         r#""series":[{"name":"cpu","columns":["time","integral"],"values":[[0,90]]}]"#,
     ),
     (
-        "a wildcard knows the tags of all retention policies",
+        "a wildcard expands to the tags of all retention policies",
         "SELECT * FROM other.cpu GROUP BY *",
         r#""series":[{"name":"cpu","tags":{"dc":"y","host":""},"columns":["time","f"],"values":[[1000000000,1]]}]"#,
     ),
     (
-        "a pattern knows the measurements of all retention policies",
+        "a regex matches the measurements of all retention policies",
         "SELECT f FROM other./.*/ GROUP BY *",
         r#""series":[{"name":"cpu","tags":{"dc":"y","host":"","tag":""},"columns":["time","f"],"values":[[1000000000,1]]}]"#,
     ),
-    ("a field of one measurement is none of another's tags", "SELECT f FROM cpu, odd WHERE only != 'y'", ""),
+    ("a field of one measurement is not a tag of another", "SELECT f FROM cpu, odd WHERE only != 'y'", ""),
     (
         "SHOW SERIES lists all retention policies",
         "SHOW SERIES",
         r#""series":[{"columns":["key"],"values":[["cpu,dc=x,host=a"],["cpu,dc=y"],["cpu,host=b"],["odd,tag=z"]]}]"#,
     ),
     (
-        "LIMIT counts the windows a running sum is left with",
+        "LIMIT counts the windows that cumulative_sum emits",
         "SELECT cumulative_sum(sum(f)) FROM cpu WHERE host = 'b' AND time >= 0 AND time < 100s GROUP BY time(10s) LIMIT 2",
         r#""series":[{"name":"cpu","columns":["time","cumulative_sum"],"values":[[0,0.5],[20000000000,3]]}]"#,
     ),
@@ -165,7 +165,8 @@ fn queries_answer_as_influxdb_does() {
     }
 }
 
-/// Series that share timestamps: the order is that of InfluxDB's heap, on however many cores the series are.
+/// Rows with equal timestamps follow the order of InfluxDB's merge heap, regardless of how the series are
+/// spread over cores.
 #[test]
 fn rows_of_equal_times_come_in_influxdbs_order() {
     let node = Node::start("");
@@ -226,7 +227,7 @@ fn the_measurement_stands_as_a_tag_in_conditions() {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     assert_eq!(client.write("db=db", LINES).status, 204);
-    // In a cache, and in a file.
+    // The first pass reads from the cache, and the second from a file.
     for _ in 0..2 {
         let keys = |condition: &str| client.query("db", &format!("SHOW SERIES WHERE {condition}"));
         assert!(keys("_name = 'odd'").contains(r#""values":[["odd,tag=z"]]"#));
@@ -248,7 +249,7 @@ fn show_tag_values_honours_time_by_shard_group() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    // Shard groups are weeks that begin on Monday: 1970 began on a Thursday.
+    // Shard groups are weeks that start on Monday, and 1970 started on a Thursday.
     let lines = format!("m,h=first v=1 {}\nm,h=second v=1 {}\nm,h=late v=1 {}\n", DAY, 2 * DAY, 20 * DAY);
     assert_eq!(client.write("db=db", &lines).status, 204);
     let values = |condition: &str| -> Vec<String> {
@@ -258,7 +259,7 @@ fn show_tag_values_honours_time_by_shard_group() {
         rows.iter().map(|row| row[1].as_str().unwrap_or_default().to_owned()).collect()
     };
     assert_eq!(values(""), ["first", "late", "second"]);
-    // `second` is later than what is asked for, and in the same group.
+    // `second` is outside the time range, but in the same shard group.
     assert_eq!(values("WHERE time < 2d"), ["first", "second"]);
     assert_eq!(values("WHERE time > 10d"), ["late"]);
     assert_eq!(values("WHERE time > 10d AND h != 'late'"), [""; 0]);
@@ -319,13 +320,13 @@ fn of_one_series_the_core_that_has_it_is_asked_alone_and_a_new_one_is_seen_at_on
     };
     for host in 0..HOSTS {
         write(host);
-        // Whatever was found out by the questions before.
+        // Locations cached by earlier queries must not hide the new series.
         sees(&format!("h = 'h{host}'"), "1");
         sees(&format!("h = 'h{}'", host + 1), "0");
         sees("dc = 'x'", &(host + 1).to_string());
     }
-    // Two of three cores are elsewhere; only one of all has the series.
-    wait_until("it is known where series are", || scans_of_each() <= HOSTS as u64);
+    // Two of the three cores are remote, but each query should scan only the core that has the series.
+    wait_until("series locations are cached", || scans_of_each() <= HOSTS as u64);
     sees("h = 'h0' OR h = 'h1' OR h = 'h2' AND dc = 'x'", "3");
     sees("h != 'h0'", &(HOSTS - 1).to_string());
     sees("h =~ /h1$/ AND dc = 'x'", "1");

@@ -13,7 +13,7 @@ use crate::shell::shell;
 use crate::support::{Node, wait_until};
 
 fn mode(path: &Path) -> u32 {
-    fs::metadata(path).expect("it exists").permissions().mode() & 0o777
+    fs::metadata(path).expect("the path exists").permissions().mode() & 0o777
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn the_meta_directory_is_private_after_every_startup() {
         assert!(tree(&meta).keys().all(|file| mode(file) == 0o600));
         node.stop();
         for path in tree(&meta).into_keys().chain([meta.clone(), meta.join("journal")]) {
-            fs::set_permissions(path, Permissions::from_mode(0o755)).expect("changed");
+            fs::set_permissions(path, Permissions::from_mode(0o755)).expect("permissions are set");
         }
         node.start_again();
     }
@@ -59,7 +59,7 @@ fn commands_do_not_print_secrets() {
         let minimal = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n";
         fs::write(directory.path().join("conf"), format!("{minimal}{configuration}\n")).expect("written");
         let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
-        let output = command.args(arguments).current_dir(directory.path()).output().expect("it runs");
+        let output = command.args(arguments).current_dir(directory.path()).output().expect("tidemarkd runs");
         String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
     };
     let valid = format!("[nodes]\nshared-secret = \"{SECRET}{SECRET}\"");
