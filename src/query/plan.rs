@@ -1,11 +1,12 @@
-//! From a resolved SELECT to a plan: which columns are read, what is pushed down to the cores, which calls run over
-//! which points, and how output columns are made of them.
+//! Turns a SELECT into a plan: the columns to read, the aggregates to push down to the cores, the function
+//! calls to run, and the output columns.
 //!
-//! 1. [`compile`]: semantic checks, the time range ([`condition`]) and the windows;
-//! 2. [`rewrite`]: sources, wildcards and [`types`];
-//! 3. what the cores read ([`inputs`], [`where_clause`]) or fold ([`partials`]), the [`calls`], how columns are made ([`columns`],
-//!    [`eval`], [`stand_ins`]);
-//! 4. [`pushdown`]: how far a LIMIT bounds the subqueries.
+//! Planning has four stages:
+//! - [`compile`] runs the semantic checks and finds the time range ([`condition`]) and the windows.
+//! - [`rewrite`] resolves sources, wildcards and [`types`].
+//! - [`plan`] builds the scans ([`inputs`], [`where_clause`], [`partials`]), the [`calls`] and the output
+//!   columns ([`columns`], [`eval`]).
+//! - [`pushdown`] passes a LIMIT down to subqueries.
 
 pub mod calls;
 pub mod columns;
@@ -52,24 +53,24 @@ use where_clause::{split_condition, typed};
 pub struct Plan {
     /// Columns read from the sources, in order.
     pub inputs: Vec<Input>,
-    /// GROUP BY tags: those the query around groups by come first.
+    /// The GROUP BY tags, starting with those of the outer query.
     pub dimensions: Vec<String>,
-    /// How many of them the rows given out are grouped by.
+    /// The number of leading `dimensions` that group the output rows.
     pub outer_dimensions: usize,
-    /// How many of them the outermost query groups by: SLIMIT counts those tag sets.
+    /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
     pub final_dimensions: usize,
     pub sources: Vec<PlannedSource>,
     pub calls: Vec<CallPlan>,
-    /// Positions in `inputs` of what is carried along with selected points, or given out as it is.
+    /// Indexes into `inputs` of the auxiliary columns, which accompany selected points or are returned
+    /// unchanged.
     pub aux: Vec<usize>,
-    /// How many of them the statement itself names; the others are tags for the query around.
+    /// The number of `aux` columns that the statement itself names. The rest are tags for the outer query.
     pub own_aux: usize,
-    /// Columns given out.
     pub outputs: Vec<Output>,
     pub names: Vec<String>,
-    /// Where the answer is written elsewhere: tags of each point, in the outputs after those with names.
+    /// For SELECT INTO, the tags of each written point. Their outputs follow the named columns.
     pub point_tags: Vec<String>,
-    /// `None` when a time condition can never be true of a window's rows.
+    /// The time range and the GROUP BY time() interval.
     pub windows: Windows,
     pub fill: Fill,
     pub ascending: bool,
@@ -77,13 +78,13 @@ pub struct Plan {
     pub offset: u64,
     pub slimit: u64,
     pub soffset: u64,
-    /// Of a gathered subquery with calls: how many rows of each outer series the outer query reads at most.
+    /// For a regrouped subquery with calls, the most rows that the outer query reads from each of its series.
     pub gathered_rows_max: u64,
-    /// Least and greatest time to read, inclusive: some calls look before the range.
+    /// The inclusive time range to read. It can exceed the query's range because some calls look back.
     pub read: (i64, i64),
-    /// The calls the cores compute, when they can compute all.
+    /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
     pub partials: Option<Partials>,
-    /// No field has a type: nothing can come out.
+    /// Whether no selected field has a known type, in which case the result is empty.
     pub is_null: bool,
 }
 
@@ -93,47 +94,47 @@ pub enum PlannedSource {
     Subquery(Box<SubqueryRead>),
 }
 
-/// What is asked of one measurement.
+/// The scan of one measurement.
 #[derive(Debug, Clone)]
 pub struct MeasurementScan {
     pub at: MeasurementAt,
     pub series: Option<TagFilter>,
     pub rows: Option<ScanExpr>,
     pub columns: Vec<ScanColumn>,
-    /// Per input: its position in `columns`.
+    /// For each input, its index in `columns`.
     pub positions: Vec<Option<usize>>,
 }
 
-/// How the rows of a subquery become inputs.
+/// A subquery and the mapping from its output columns to the outer query's inputs.
 #[derive(Debug)]
 pub struct SubqueryRead {
     pub plan: Plan,
-    /// Over the subquery's output columns.
+    /// The outer query's condition, evaluated on the subquery's output columns.
     pub filter: Option<ColumnExpr>,
-    /// Per input: the output column of the subquery.
+    /// For each input, the index of the subquery's output column.
     pub positions: Vec<Option<usize>>,
     /// Set if the subquery produces only the first rows of each series, which may not be enough.
     pub prefix: Option<Prefix>,
 }
 
-/// How an output column is made.
+/// The source of an output column's values.
 #[derive(Debug)]
 pub enum Output {
-    /// The result of a call, as it is.
+    /// The unmodified result of a call.
     Call(usize),
-    /// A carried input, by position in [`Plan::aux`].
+    /// An auxiliary column, by index into [`Plan::aux`].
     Aux(usize),
-    /// Over the calls' results, then the carried inputs.
+    /// An expression over the call results followed by the auxiliary columns.
     Computed(Box<ColumnExpr>),
-    /// A dimension, for a query around.
+    /// A GROUP BY tag that the outer query reads.
     Dimension(usize),
-    /// A tag of a row for a query around, by position in [`Plan::aux`].
+    /// A per-row tag that the outer query reads, by index into [`Plan::aux`].
     Tag(usize),
     Absent,
 }
 
 impl Plan {
-    /// Whether series are brought together to those of the query around.
+    /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
     pub fn is_gathered(&self) -> bool {
         self.outer_dimensions < self.dimensions.len()
     }
@@ -162,7 +163,7 @@ impl Plan {
     }
 }
 
-/// Makes the plan of a whole statement.
+/// Builds the plan for a top-level SELECT.
 pub async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
     let mut dimensions = resolved.dimensions.clone();
     dimensions.sort();
@@ -174,7 +175,8 @@ pub async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
     Ok(plan)
 }
 
-/// Nanoseconds, about, that a step takes for a field: a wildcard may stand for thousands of them.
+/// The approximate cost of one planning step per field, in nanoseconds. A wildcard can expand to thousands of
+/// fields.
 const FIELD_NS: u64 = 300;
 
 struct Planner<'a> {
@@ -184,12 +186,13 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Counts one step for so many fields.
+    /// Charges one planning step over `fields` fields to the yield budget.
     async fn spent(&self, fields: usize) -> Result<()> {
         self.control.spent(FIELD_NS * fields as u64).await
     }
 
-    /// `wanted_tags`: dimensions the query around reads as columns, after the fields.
+    /// Plans one SELECT. `outer_tags` lists the tags that the outer query reads; they are output after the
+    /// fields.
     async fn plan(
         &self,
         dimensions: Vec<String>,
@@ -199,7 +202,7 @@ impl Planner<'_> {
         let resolved = self.resolved;
         let compiled = &resolved.compiled;
         for field in &resolved.fields {
-            // In the select list the types must fit, even if nothing is found.
+            // Type errors in the select list are reported even if no data matches.
             resolved.type_of(&field.expr)?;
             self.spent(1).await?;
         }
@@ -238,7 +241,7 @@ impl Planner<'_> {
         refs.dedup();
         self.spent(refs.len()).await?;
         let mut inputs = Inputs::default();
-        // At first the inputs are those carried along, in the same order.
+        // The auxiliary columns are the first inputs, in the same order.
         for var in &refs {
             inputs.position(&var.name, self.kind(var));
             self.spent(1).await?;
@@ -266,7 +269,7 @@ impl Planner<'_> {
             calls.is_empty()
         };
 
-        // What is nowhere has no type, but a fill with a number puts it in there, too.
+        // A nonexistent field has no type, but a numeric fill still gives it a value.
         let is_filled = matches!(compiled.fill, Fill::Integer(_) | Fill::Number(_));
         let slot = |expr: &Expr| -> Option<Option<usize>> {
             if let Expr::Call(_) = expr
@@ -363,7 +366,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Tags that `top` and `bottom` name are tags of the points that are written; a field they name is not written.
+    /// Returns the tags named in `top` and `bottom`, which SELECT INTO writes as tags of the new points.
+    /// Fields named there are not written.
     fn point_tags(&self, dimensions: &[String]) -> Vec<&VarRef> {
         let mut tags: Vec<&VarRef> = Vec::new();
         if self.resolved.compiled.statement.target.is_none() {
@@ -393,8 +397,8 @@ impl Planner<'_> {
         if kind == Type::Tag && var.data_type == Some(DataType::AnyField) { Type::Unknown } else { kind }
     }
 
-    /// Calls that have nothing to read, with what `fill(number)` puts in their place: one whose type is certain, whatever
-    /// it reads (`mean(nothing)`), is filled like any other.
+    /// Returns the calls that have no input, each with the literal that `fill(number)` substitutes for it. A
+    /// call whose result type is independent of its input, such as `mean(missing)`, is filled like any other.
     fn stand_ins<'e>(
         &self,
         calls: &[&'e Expr],
@@ -418,7 +422,8 @@ impl Planner<'_> {
         Ok(found)
     }
 
-    /// The scan of a measurement; `None` when none of the fields wanted is there.
+    /// Plans the scan of a measurement. Returns `None` if it has none of the requested fields or no series
+    /// can match.
     async fn measurement(&self, at: &MeasurementAt, inputs: &[Input]) -> Result<Option<MeasurementScan>> {
         let mut columns = Vec::new();
         let mut positions = Vec::with_capacity(inputs.len());
@@ -438,7 +443,7 @@ impl Planner<'_> {
                     as_type,
                     cast: true,
                 }),
-                // A tag here, a field elsewhere: no value.
+                // The name is a field in another source but not in this one, so it has no value here.
                 _ => None,
             };
             has_field |= matches!(column, Some(ScanColumn::Field { .. }));
@@ -472,8 +477,9 @@ impl Planner<'_> {
         dimensions: &[String],
         read: (i64, i64),
     ) -> Result<Option<SubqueryRead>> {
-        // The inner query groups by what is grouped by here, then by its own tags. Rows that are neither folded nor
-        // counted come the same without the latter: all series of an outer tag set in the order of time.
+        // The subquery groups by the outer query's tags, then by its own. A raw subquery without LIMIT or
+        // OFFSET can ignore its own tags, because the result is the same: all series of an outer tag set, in
+        // time order.
         let statement = &inner.compiled.statement;
         let is_ungrouped = inner.compiled.is_raw
             && (statement.limit, statement.offset) == (0, 0)
@@ -489,7 +495,8 @@ impl Planner<'_> {
         own.dedup();
         inner_dimensions.extend(own);
         let mut widened = inner.clone();
-        // A call here that looks before the range makes the inner query, if it inherited the range, do so too.
+        // If an outer call reads beyond the time range, a subquery that inherited the range must read that
+        // far too.
         if widened.compiled.start == self.resolved.compiled.start {
             widened.compiled.start = read.0;
         }
@@ -506,7 +513,7 @@ impl Planner<'_> {
             if let Some(at) = fields.iter().position(|field| field_name(field) == name) {
                 return Some(at);
             }
-            // Grouped by here or there.
+            // The name is a GROUP BY tag of either query.
             if inner.dimensions.iter().chain(dimensions).any(|dimension| dimension == name) {
                 let at = wanted_tags.iter().position(|tag| tag == name).unwrap_or_else(|| {
                     wanted_tags.push(name.to_string());
@@ -532,7 +539,7 @@ impl Planner<'_> {
                     let Expr::VarRef(var) = expr else { return };
                     match locate(&var.name) {
                         Some(at) => located.push((var.clone(), at)),
-                        // What the subquery does not give is the empty text.
+                        // A name that the subquery does not return evaluates to the empty string.
                         None => *expr = Expr::String(String::new()),
                     }
                 });
@@ -544,7 +551,7 @@ impl Planner<'_> {
                 })?)
             }
         };
-        // SLIMIT and SOFFSET are applied where series are read, those of all queries around added up.
+        // SLIMIT and SOFFSET apply where series are read, summed over all enclosing queries.
         let outer = &self.resolved.compiled.statement;
         let statement = &mut widened.compiled.statement;
         statement.slimit = statement.slimit.saturating_add(outer.slimit);

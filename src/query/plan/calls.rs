@@ -1,4 +1,4 @@
-//! Calls: which function each is, over which windows it runs, and what it reads.
+//! Plans function calls: the function to run, its windows and its input.
 
 use tidemark_engine::model::FieldType;
 
@@ -18,7 +18,7 @@ use crate::query::window::{MAX_TIME, MIN_TIME, Windows};
 #[derive(Debug)]
 pub struct CallPlan {
     pub node: CallNode,
-    /// Its result type.
+    /// The result type.
     pub output: FieldType,
 }
 
@@ -28,11 +28,12 @@ pub enum CallNode {
         function: Reduce,
         from: CallInput,
         windows: Windows,
-        /// Result times are window starts.
+        /// Whether each result is stamped with the start of its window.
         at_window: bool,
-        /// `None`: windows without points are left out.
+        /// `None` omits empty windows.
         fill: Option<Fill>,
-        /// `top` and `bottom` with tags: best point per combination of these inputs first.
+        /// For `top` and `bottom` with tag arguments, the inputs to group by. Only the best point of each
+        /// group is a candidate.
         per: Vec<usize>,
     },
     Transform {
@@ -48,13 +49,13 @@ pub enum CallNode {
 
 #[derive(Debug)]
 pub enum CallInput {
-    /// A position in [`super::Plan::inputs`].
+    /// An index into [`super::Plan::inputs`].
     Column(usize),
     Call(Box<CallPlan>),
 }
 
 impl Planner<'_> {
-    /// The plan of a call, and of those within it; `None` when there is nothing for it to read.
+    /// Plans a call and its nested calls. Returns `None` if the call has no input.
     pub(super) fn call(
         &self,
         call: &Call,
@@ -103,8 +104,8 @@ impl Planner<'_> {
             if let Some(every) = every
                 && !matches!(transform, Transform::CumulativeSum | Transform::Integral { .. })
             {
-                // The first window's result needs the window before it. InfluxDB reads one window more, however many
-                // a moving average is over.
+                // The first window's result depends on the previous window. InfluxDB reads exactly one extra
+                // window, regardless of the size of a moving average.
                 if self.resolved.compiled.ascending {
                     if wide.start > MIN_TIME {
                         wide.start = wide.start.saturating_sub(every).max(MIN_TIME);
@@ -231,7 +232,7 @@ impl Planner<'_> {
     }
 }
 
-/// Has the time that is read take in what a call looks at.
+/// Extends `read_range` to cover the windows of a call and its nested calls.
 pub(super) fn widen(node: &CallNode, read: &mut (i64, i64)) {
     let (windows, from) = match node {
         CallNode::Reduce { windows, from, .. } | CallNode::Transform { windows, from, .. } => {

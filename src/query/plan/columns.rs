@@ -1,15 +1,16 @@
-//! How columns are named.
+//! Names the output columns.
 
 use std::collections::HashMap;
 
 use crate::influxql::ast::{Expr, Field, SelectStatement};
 
-/// An expression as error texts show it.
+/// Formats an expression for error messages.
 pub fn text(expr: &Expr) -> String {
     expr.to_string()
 }
 
-/// The name of a field: its alias, its function, its reference, or the names in its expression joined by `_`.
+/// Returns a field's column name: its alias, function name or variable name, or the names in its expression
+/// joined by `_`.
 pub fn field_name(field: &Field) -> String {
     match &field.alias {
         Some(alias) if !alias.is_empty() => alias.clone(),
@@ -45,8 +46,8 @@ fn names_in(expr: &Expr, names: &mut Vec<String>) {
     }
 }
 
-/// The fields that become columns: those selected, each `top` and `bottom` followed by its tags unless the answer is
-/// written elsewhere.
+/// Returns the fields that become columns. Except in SELECT INTO, each `top` and `bottom` is followed by its
+/// tag arguments.
 pub fn output_fields(statement: &SelectStatement) -> Vec<Field> {
     let mut fields = Vec::with_capacity(statement.fields.len());
     for field in &statement.fields {
@@ -66,7 +67,8 @@ pub fn output_fields(statement: &SelectStatement) -> Vec<Field> {
     fields
 }
 
-/// Names of the columns of `fields`, each once: aliases first, then what clashes gets `_1`, `_2`, …
+/// Returns the column names for `fields`. Aliases take precedence, and other duplicates get the suffixes
+/// `_1`, `_2` and so on.
 pub fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<String> {
     let mut used: HashMap<String, u64> = HashMap::new();
     for field in fields {

@@ -1,7 +1,8 @@
-//! Semantic checks of a SELECT, in InfluxDB's order and words, without looking at data.
+//! Semantic checks of a SELECT that need no data. The checks run in InfluxDB's order and use its error
+//! messages, because the order determines which of several errors is reported.
 //!
-//! What comes out knows its time range, interval, fill and direction, and those of its subqueries; its fields hold no
-//! `time` and no `DISTINCT f` any more. The order of the checks decides which of several mistakes is reported.
+//! The result holds the time range, interval, fill and sort direction of the query and its subqueries. `time`
+//! is removed from the fields, and `DISTINCT f` becomes `distinct(f)`.
 
 use std::sync::Arc;
 
@@ -15,10 +16,11 @@ use crate::query::error::{QueryError, Result};
 use crate::query::window::{Interval, MAX_TIME, MIN_TIME};
 use crate::time_zone::Zone;
 
-/// A checked SELECT.
+/// A SELECT that has passed the semantic checks.
 #[derive(Debug, Clone)]
 pub struct Compiled {
-    /// The statement: fields without time; dimensions reduced; the condition is below, in `condition`.
+    /// The statement without its `time` field and with constants folded. Its condition and sources are moved
+    /// to `condition` and `sources`.
     pub statement: SelectStatement,
     /// The name of the time column.
     pub time_name: String,
@@ -27,7 +29,7 @@ pub struct Compiled {
     pub start: i64,
     /// Inclusive.
     pub end: i64,
-    /// Whether a lower bound was given, here or by a query around.
+    /// The GROUP BY time() interval, which a subquery may inherit from the outer query.
     pub interval: Option<Interval>,
     pub zone: Option<Zone>,
     pub fill: Fill,
@@ -42,7 +44,7 @@ pub enum CompiledSource {
     Subquery(Box<Compiled>),
 }
 
-/// Checks a statement; `now` in ns.
+/// Checks a statement. `now` is in nanoseconds since the Unix epoch.
 pub fn compile(statement: &SelectStatement, now: i64) -> Result<Compiled> {
     Compiler::preprocess(statement, now)?.compile(statement)
 }
@@ -64,7 +66,7 @@ struct Compiler {
     ascending: bool,
     limit: u64,
     has_target: bool,
-    // What the fields turned out to be.
+    // The remaining members describe the select list.
     fields: usize,
     calls: Vec<Call>,
     only_selectors: bool,
@@ -84,7 +86,7 @@ impl Compiler {
         };
         let clock = Clock { now, zone };
         let (condition, bounds) = match &statement.condition {
-            // A long list of alternatives is not copied.
+            // Avoids copying a long list of OR terms.
             Some(all) if condition::is_plain(all) => (Some(Arc::clone(all)), Bounds::default()),
             all => {
                 let (condition, bounds) = condition::split(all.as_deref(), clock)?;
@@ -93,7 +95,7 @@ impl Compiler {
             }
         };
         let (dimensions, interval) = dimensions(statement, clock)?;
-        // Aggregates over windows end now, or there would be empty windows for ever.
+        // Windowed aggregates end at `now` by default. Otherwise they would produce empty windows forever.
         let end_default = if interval.is_some() { now } else { MAX_TIME };
         Ok(Self {
             now,
@@ -150,12 +152,12 @@ impl Compiler {
             });
         }
         let is_raw = self.calls.is_empty();
-        // Windows without a value are not written.
+        // SELECT INTO does not write empty windows.
         if self.has_target && self.fill == Fill::Null && !is_raw {
             self.fill = Fill::None;
         }
         Ok(Compiled {
-            // Field by field: what the statement has beyond these may be long.
+            // Copied member by member, because the sources and the condition can be large.
             statement: SelectStatement {
                 fields,
                 target: statement.target.clone(),
@@ -199,7 +201,7 @@ impl Compiler {
             inner.inherited_interval = true;
         }
         let mut compiled = inner.compile(statement)?;
-        // The query around passes over empty windows anyway.
+        // The outer query skips empty windows anyway.
         if !compiled.is_raw && compiled.fill == Fill::Null {
             compiled.fill = Fill::None;
         }
@@ -296,7 +298,7 @@ impl Compiler {
         }
     }
 
-    /// A call inside another: `distinct` may stand there.
+    /// Checks a nested call, where `distinct` is allowed.
     fn nested(&mut self, expr: &Expr, wildcard: bool) -> Result<()> {
         match expr {
             Expr::Call(call) if call.name == "distinct" => self.distinct(&call.args, true),
@@ -453,7 +455,8 @@ impl Compiler {
         }
     }
 
-    /// The argument of a transformation: a call with windows, a field without.
+    /// Checks the argument of a transformation, which must be a call with GROUP BY time() and a field without
+    /// it.
     fn transformed(&mut self, name: &str, args: &[Expr], wildcard: bool) -> Result<()> {
         self.only_selectors = false;
         match &args[0] {
@@ -502,7 +505,8 @@ impl Compiler {
             }
             Expr::Integer(limit) if self.limit > 0 && *limit as u64 > self.limit => {
                 return fail(format!(
-                    "limit ({limit}) in {name} function can not be larger than the LIMIT ({}) in the select statement",
+                    "limit ({limit}) in {name} function can not be larger than the LIMIT ({}) \
+                     in the select statement",
                     self.limit
                 ));
             }
@@ -575,7 +579,7 @@ fn positive_duration(unit: &Expr, otherwise: &str) -> Result<()> {
     }
 }
 
-/// Period, hold period and warm-up of the functions of technical analysis.
+/// Checks the period, hold period and warmup type of a technical analysis function.
 fn technical(name: &str, args: &[Expr], hold_min: i64, warmups: &[&str]) -> Result<()> {
     match args[1] {
         Expr::Integer(period) if period < 1 => {
@@ -603,7 +607,7 @@ fn technical(name: &str, args: &[Expr], hold_min: i64, warmups: &[&str]) -> Resu
     }
 }
 
-/// GROUP BY: its tags, and its interval if it has one.
+/// Returns the GROUP BY tags and the time interval, if any.
 fn dimensions(
     statement: &SelectStatement,
     clock: Clock,
@@ -634,7 +638,7 @@ fn dimensions(
                     None => 0,
                     Some(offset) => window_offset(offset, every, clock)?,
                 };
-                // A window of no length is no window.
+                // A zero-length interval disables windowing.
                 interval = (every > 0).then_some(Interval { every, offset });
                 continue;
             }

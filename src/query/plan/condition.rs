@@ -1,6 +1,6 @@
-//! WHERE, taken apart: the time range, and what remains of the condition without it.
+//! Splits a WHERE clause into a time range and the remaining condition.
 //!
-//! Time comparisons are always intersected, wherever they stand: there is no such thing as OR with time.
+//! Time comparisons are always intersected, even when they are joined by OR.
 
 use crate::influxql::ast::{BinaryOp, Call, Expr};
 
@@ -10,7 +10,7 @@ use super::types::{is_math_function, math_argument_count};
 use crate::query::error::{QueryError, Result};
 use crate::time_zone::Zone;
 
-/// Bounds found in a condition, both inclusive; `None` where there is none.
+/// The inclusive time bounds of a condition. `None` means unbounded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bounds {
     pub min: Option<i64>,
@@ -27,14 +27,15 @@ impl Bounds {
     }
 }
 
-/// What literals mean: now, and the zone of texts without one.
+/// The context for evaluating time expressions: the value of `now()` and the zone for literals without an
+/// offset.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     pub now: i64,
     pub zone: Option<Zone>,
 }
 
-/// Splits a condition into what is not about time, and the time range.
+/// Splits a condition into its non-time part and its time range.
 pub fn split(condition: Option<&Expr>, clock: Clock) -> Result<(Option<Expr>, Bounds)> {
     match condition {
         None => Ok((None, Bounds::default())),
@@ -42,7 +43,8 @@ pub fn split(condition: Option<&Expr>, clock: Clock) -> Result<(Option<Expr>, Bo
     }
 }
 
-/// Whether it is made of comparisons of names other than `time` with literals alone: [`split`] leaves it as it is.
+/// Returns whether the condition only compares names other than `time` with literals. [`split`] returns such
+/// a condition unchanged.
 pub fn is_plain(condition: &Expr) -> bool {
     let Expr::Binary(binary) = condition else { return false };
     match binary.op {
@@ -136,7 +138,7 @@ fn time_range(op: BinaryOp, value: &Expr, clock: Clock) -> Result<Bounds> {
     })
 }
 
-/// The name clients see for a kind of expression: that of InfluxDB's own syntax tree.
+/// Returns the Go type name of an expression in InfluxDB's AST, for use in error messages.
 pub fn go_type(expr: &Expr) -> &'static str {
     match expr {
         Expr::VarRef(_) => "*influxql.VarRef",
@@ -156,7 +158,7 @@ pub fn go_type(expr: &Expr) -> &'static str {
     }
 }
 
-/// Whether only math functions, with the right number of arguments, are called.
+/// Checks that a condition calls only math functions, each with the right number of arguments.
 pub fn validate(condition: &Expr) -> Result<()> {
     match condition {
         Expr::Binary(binary) => {
@@ -188,7 +190,7 @@ fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
     time_literal(text, zone).map(Expr::Time)
 }
 
-/// Folds what is constant; `now()` when there is a clock.
+/// Folds constant expressions. Also evaluates `now()` if `clock` is given.
 pub fn reduce(expr: &Expr, clock: Option<Clock>) -> Result<Expr> {
     Ok(match expr {
         Expr::Call(call) => {
@@ -226,7 +228,7 @@ pub fn reduce(expr: &Expr, clock: Option<Clock>) -> Result<Expr> {
     })
 }
 
-/// The value of an operation on two literals, where it has one.
+/// Evaluates an operation on two literals. Returns `None` if it cannot be folded.
 fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<Option<Expr>> {
     use BinaryOp::{
         Add, And, Divide, Equal, Greater, GreaterEqual, Less, LessEqual, Multiply, NotEqual, Or, Subtract,

@@ -1,4 +1,4 @@
-//! Expressions of the select list and conditions over rows the query layer holds, on the engine's column evaluator.
+//! Evaluates select-list expressions and conditions in the query layer, using the engine's column evaluator.
 
 use tidemark_engine::model::{Column, ColumnData, Value};
 use tidemark_engine::scan::filter::{Division, Program, SeriesProgram};
@@ -12,12 +12,13 @@ use crate::query::error::{QueryError, Result};
 #[derive(Debug, Clone)]
 pub struct ColumnExpr {
     program: SeriesProgram,
-    /// Positions of the columns it reads, as the program numbers them.
+    /// The batch column index for each of the program's fields.
     columns: Vec<usize>,
 }
 
 impl ColumnExpr {
-    /// `column_of` gives the position of a reference's or call's column; `None`: absent in every row.
+    /// Compiles an expression. `column_of` maps a reference or call to its column index. It returns
+    /// `Some(None)` for a column that is always null, and `None` for other expressions.
     pub fn compile(
         expr: &Expr,
         division: Division,
@@ -26,7 +27,7 @@ impl ColumnExpr {
         let expr = scan_expr(expr, &|leaf| {
             column_of(leaf).map(|at| match at {
                 Some(at) => ScanExpr::Field(at.to_string().into_bytes()),
-                // A field nobody has is absent in every row.
+                // No column has this name, so the value is null in every row.
                 None => ScanExpr::Field(b"-".to_vec()),
             })
         })?;
@@ -41,20 +42,20 @@ impl ColumnExpr {
         Ok(Self { program: program.for_series(&|_| None), columns })
     }
 
-    /// The value per row.
+    /// Evaluates the expression for each row.
     pub fn evaluate(&self, times: &[i64], columns: &[Column]) -> Column {
         let inputs: Vec<Option<&Column>> = self.columns.iter().map(|at| columns.get(*at)).collect();
         self.program.evaluate(times, &inputs)
     }
 
-    /// Which rows pass.
+    /// Returns a bitmap of the rows that satisfy the condition.
     pub fn select(&self, times: &[i64], columns: &[Column]) -> tidemark_engine::model::Bitmap {
         let inputs: Vec<Option<&Column>> = self.columns.iter().map(|at| columns.get(*at)).collect();
         self.program.select(times, &inputs)
     }
 }
 
-/// The engine's form of an expression. `leaf` translates references, and calls that are not math functions.
+/// Converts an expression to the engine's form. `leaf` translates references and non-math calls.
 pub fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Result<ScanExpr> {
     if let Some(found) = leaf(expr) {
         return Ok(found);
@@ -119,7 +120,7 @@ pub fn scan_op(op: BinaryOp) -> Option<ScanOp> {
     })
 }
 
-/// The value of an expression of literals, where it has one.
+/// Evaluates an expression of literals. Returns `None` if the result is null or a string.
 pub fn constant(expr: &Expr) -> Option<Expr> {
     let compiled = ColumnExpr::compile(expr, Division::Float, &|_| None).ok()?;
     let column = compiled.evaluate(&[0], &[]);

@@ -10,7 +10,7 @@ pub struct Input {
     pub kind: Type,
 }
 
-/// The inputs found so far. Wildcards make thousands of them, so they are looked up by hash.
+/// The inputs collected so far. They are indexed by a hash map because a wildcard can add thousands.
 #[derive(Default)]
 pub struct Inputs {
     pub list: Vec<Input>,
@@ -22,7 +22,7 @@ impl Inputs {
         self.at.get(&Input { name: name.to_string(), kind }).copied()
     }
 
-    /// Where an input stands, added when it is new.
+    /// Returns the index of an input, adding the input if it is new.
     pub fn position(&mut self, name: &str, kind: Type) -> usize {
         let input = Input { name: name.to_string(), kind };
         let next = self.list.len();

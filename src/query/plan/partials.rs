@@ -1,4 +1,4 @@
-//! The calls that cores fold where the data lies: which of them can be, and of which parts they are made.
+//! Aggregate pushdown: decides which calls the cores can compute and splits them into partial aggregates.
 
 use hashbrown::{HashMap, HashSet};
 use tidemark_engine::scan::request::{PartialCall, PartialKind};
@@ -9,7 +9,7 @@ use crate::query::functions::reduce::Reduce;
 use crate::query::plan::{CallInput, CallNode, CallPlan, PlannedSource};
 use crate::query::window::Windows;
 
-/// What the cores fold, each once.
+/// The distinct partial aggregates that the cores compute.
 #[derive(Debug, Default)]
 pub struct Partials {
     pub calls: Vec<PartialCall>,
@@ -17,7 +17,7 @@ pub struct Partials {
 }
 
 impl Partials {
-    /// What the cores fold, when they can do all the folding.
+    /// Returns the partial aggregates for `calls`, or `None` if any call cannot be pushed down.
     pub fn of(
         calls: &[CallPlan],
         aux: &[usize],
@@ -32,7 +32,7 @@ impl Partials {
         let mut names: HashSet<&[u8]> = HashSet::new();
         for source in sources {
             let PlannedSource::Measurement(scan) = source else { return None };
-            // Every column must be read of every measurement, and no name may come twice.
+            // Every measurement must supply every column, and no measurement name may appear twice.
             if scan.positions.iter().any(Option::is_none) || !names.insert(&scan.at.schema.measurement) {
                 return None;
             }
@@ -51,13 +51,14 @@ impl Partials {
         }
     }
 
-    /// Where a call's partials stand in an answer of the cores.
+    /// Returns the index of a partial aggregate in the cores' results.
     pub fn position(&self, column: usize, kind: PartialKind) -> Option<usize> {
         self.at.get(&(column, kind)).copied()
     }
 }
 
-/// The kinds a function is made of, and whether the cores' rules are the language's for the type.
+/// Returns the partial aggregates that make up a function, or `None` if the cores cannot compute it with
+/// InfluxQL's semantics for this type.
 fn partial_kinds(function: &Reduce, kind: Type) -> Option<&'static [PartialKind]> {
     let number = kind.is_number();
     Some(match function {

@@ -1,7 +1,8 @@
 //! Removes the measurements in which a SELECT's condition selects no series.
 //!
-//! InfluxDB checks the argument type of a function when it opens a series, so `mean(string_field)` is an error only
-//! if a series is selected. The lookups here cost a round trip each, so they run only after such an error.
+//! InfluxDB checks the argument type of a function when it opens a series, so `mean(string_field)` is an
+//! error only if a series is selected. The lookups here cost a round trip each, so they run only after such
+//! an error.
 
 use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
 

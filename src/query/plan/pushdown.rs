@@ -1,32 +1,35 @@
-//! Passes a query's LIMIT down to its subqueries, so that they do not fill windows that nobody reads.
+//! Pushes a query's LIMIT down to its subqueries, so that they do not fill windows that are never read.
 //!
 //! A bound never changes a result. There are two kinds:
 //!
-//! - A query that returns the rows of a subquery one for one needs exactly OFFSET + LIMIT rows of each series.
-//! - A condition or a call needs an unknown number. If the subquery's fill would be refused as a whole, it
-//!   produces a [`Prefix`] of each series instead, and is refused only if the query needs more than that.
+//! - A query that returns the rows of a subquery one for one needs exactly OFFSET + LIMIT rows of each
+//!   series.
+//! - A query with a condition or a call needs an unknown number. If the subquery's complete fill would exceed
+//!   the window limit, the subquery produces a [`Prefix`] of each series instead. The query then fails only
+//!   if it needs more rows.
 
 use super::{CallInput, CallNode, Plan, PlannedSource};
 use crate::influxql::ast::Fill;
 use crate::query::functions::reduce::Reduce;
 use crate::query::window::{MAX_TIME, MIN_TIME};
 
-/// Rows of a prefix beyond OFFSET + LIMIT. They cover a day of one-second windows, and take milliseconds.
+/// The rows in a prefix beyond OFFSET + LIMIT. This covers a day of one-second windows and takes milliseconds
+/// to produce.
 const SPARE_ROWS: u64 = 128 << 10;
-/// The same for a subquery that holds the prefixes of all its series at once.
+/// The extra rows for a regrouped subquery, which holds the prefixes of all its series at once.
 const GATHERED_SPARE_ROWS: u64 = 1 << 10;
-/// A prefix takes at most this fraction of the windows that a fill may have, because its rows are copied.
+/// A prefix is capped at the window limit divided by this value, because its rows are copied.
 const PREFIX_SHARE: u64 = 8;
 
 /// The part of each series that a subquery produces in place of a fill that is too large.
 #[derive(Debug, Clone, Copy)]
 pub struct Prefix {
     pub rows: u64,
-    /// The number of windows of the whole fill.
+    /// The number of windows in the complete fill.
     pub windows: u64,
 }
 
-/// Bounds the subqueries of `plan` at every depth. A fill of more than `windows_max` windows is refused.
+/// Bounds the subqueries of `plan` at every depth. `windows_max` is the most windows that a fill may have.
 pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
     let (wanted, is_raw, has_one_source) =
         (plan.rows_wanted(), plan.calls.is_empty(), plan.sources.len() == 1);
@@ -60,15 +63,16 @@ fn bound(plan: &mut Plan, rows: u64) {
 
 /// Returns whether [`bound`] leaves the first rows of every series as they are.
 fn can_bound(plan: &Plan) -> bool {
-    // Gathered rows are paged anew whenever the inner tags change, and are sorted if they come out of order.
+    // Paging of regrouped rows restarts whenever the inner tags change, and the rows are sorted if they
+    // arrive out of order.
     let is_paged = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
     if plan.is_gathered() && (is_paged || plan.reads_subquery()) {
         return false;
     }
     plan.calls.iter().all(|call| match &call.node {
-        // A LIMIT restricts their input; see `RowCap`.
+        // A LIMIT restricts the input of these functions; see `RowCap`.
         CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => false,
-        // Its empty windows shift the rows of later series; see `Ending`.
+        // Empty percentile windows shift the rows of later series.
         CallNode::Reduce { function: Reduce::Percentile(_), .. } => plan.calls.len() == 1,
         CallNode::HoltWinters { .. } => !plan.is_gathered(),
         CallNode::Reduce { .. } | CallNode::Transform { .. } => true,

@@ -1,5 +1,5 @@
-//! From a checked SELECT to one that names what there is: sources found, wildcards and patterns spelled out, types
-//! resolved.
+//! Resolves a compiled SELECT against the schema: looks up sources, expands wildcards and regexes, and
+//! determines types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -24,18 +24,18 @@ use crate::query::source::catalogs::{merge_catalogs, merge_schemas};
 use crate::query::source::{DataSource, Place};
 use crate::query::tag_filter::matching;
 
-/// Nanoseconds, about, that a source takes to be looked up, a name of its schema, and a call that a pattern stands for.
+/// Approximate costs in nanoseconds of looking up a source, handling one schema name, and expanding one call.
 const SOURCE_NS: u64 = 1_000;
 const NAME_NS: u64 = 150;
 const EXPANDED_NS: u64 = 400;
 
-/// A SELECT with nothing left to look up.
+/// A SELECT whose sources, wildcards and types are resolved.
 #[derive(Debug, Clone)]
 pub struct Resolved {
     pub compiled: Compiled,
-    /// Fields after wildcards.
+    /// The fields after wildcard expansion.
     pub fields: Vec<Field>,
-    /// GROUP BY tags after wildcards, as written.
+    /// The GROUP BY tags after wildcard expansion, in statement order.
     pub dimensions: Vec<String>,
     pub sources: Vec<ResolvedSource>,
 }
@@ -46,27 +46,29 @@ pub enum ResolvedSource {
     Subquery(Box<Resolved>),
 }
 
-/// A measurement where it lies, with what is known of it.
+/// A measurement with its retention policy and schema.
 #[derive(Debug, Clone)]
 pub struct MeasurementAt {
     pub place: Place,
     pub schema: MeasurementSchema,
-    /// Names of the condition that are fields of the measurement elsewhere in its database, and nothing here.
+    /// Names in the condition that are unknown in `schema` but are fields of this measurement elsewhere in
+    /// the database.
     pub fields_elsewhere: Vec<String>,
 }
 
-/// Inclusive bounds as a half-open range.
+/// Converts inclusive bounds to a half-open range.
 pub fn time_range(start: i64, end: i64) -> TimeRange {
     TimeRange::new(start, end.saturating_add(1))
 }
 
-/// Returns the location of a measurement of a [`ResolvedStatement`](crate::influxql::ResolvedStatement).
+/// Returns the retention policy of a measurement in a
+/// [`ResolvedStatement`](crate::influxql::ResolvedStatement).
 pub fn place_of<D: DataSource>(source: &D, measurement: &Measurement) -> Result<Place> {
     let database = measurement.database.as_deref().ok_or_else(QueryError::database_required)?;
     source.place(database, measurement.retention_policy.as_deref().unwrap_or_default())
 }
 
-/// Looks everything up.
+/// Resolves the sources and wildcards of a query and its subqueries.
 pub fn resolve<'a, D: DataSource>(
     source: &'a D,
     limits: &'a Limits,
@@ -85,7 +87,7 @@ pub fn resolve<'a, D: DataSource>(
                     let place = place_of(source, &measurement)?;
                     let time = time_range(compiled.start, compiled.end);
                     let mut found = schemas(source, &place, &measurement.name, time, limits).await?;
-                    // The index of a database is asked through the shards of the place.
+                    // InfluxDB reaches the database-wide index only through a shard of this retention policy.
                     let has_shards = !found.is_empty() || !source.group_ranges(&place, time).is_empty();
                     if has_shards && has_wildcard(&compiled) {
                         add_tags_of_database(source, &place, &measurement.name, &mut found, limits).await?;
@@ -123,8 +125,10 @@ fn has_wildcard(compiled: &Compiled) -> bool {
     found
 }
 
-/// A wildcard stands for the tags a measurement has anywhere in its database, and a pattern for measurements anywhere in
-/// it: InfluxDB's index knows no retention policies. Fields are those of the place and time range.
+/// Adds the tag keys and matching measurements from the whole database to `schemas`.
+///
+/// InfluxDB's index ignores retention policies, so wildcards and measurement regexes expand database-wide.
+/// Fields still come only from the queried retention policy and time range.
 async fn add_tags_of_database<D: DataSource>(
     source: &D,
     place: &Place,
@@ -140,13 +144,13 @@ async fn add_tags_of_database<D: DataSource>(
     Ok(())
 }
 
-/// The measurements that a name stands for.
+/// Matches measurements by name or regex.
 #[derive(Default)]
 struct Named {
-    /// `None`: a pattern decides.
+    /// The exact names, or `None` for a regex.
     measurements: Option<Vec<Vec<u8>>>,
     pattern: Option<Pattern>,
-    /// The pattern for the cores, which then open those measurements alone.
+    /// The regex as a series filter, so that the cores open only matching measurements.
     series: Option<TagFilter>,
 }
 
@@ -170,7 +174,8 @@ impl Named {
     }
 }
 
-/// What measurements have in all policies of a database, at any time; each policy's for itself.
+/// Returns the measurement schemas of every retention policy in a database, for all time. Schemas from
+/// different policies are not merged.
 async fn schemas_of_database<D: DataSource>(
     source: &D,
     place: &Place,
@@ -196,7 +201,8 @@ async fn schemas_of_database<D: DataSource>(
     Ok(found)
 }
 
-/// Names of a condition, without a type of their own, that are neither fields nor tags of some measurement.
+/// Returns the untyped names in a condition that at least one of the measurements has as neither a field nor
+/// a tag.
 fn unknown_names(condition: Option<&Expr>, found: &[MeasurementSchema]) -> Vec<String> {
     let mut unknown: Vec<String> = Vec::new();
     if let Some(condition) = condition {
@@ -214,8 +220,8 @@ fn unknown_names(condition: Option<&Expr>, found: &[MeasurementSchema]) -> Vec<S
     unknown
 }
 
-/// Which of the names are fields of the measurements, in any policy at any time: InfluxDB's index takes such a name for
-/// that of a field, not of a tag that series lack. By measurement.
+/// Returns, per measurement, the `unknown` names that are fields in any retention policy at any time.
+/// InfluxDB's index treats such a name as a field rather than as a missing tag.
 async fn fields_elsewhere<D: DataSource>(
     source: &D,
     place: &Place,
@@ -234,7 +240,7 @@ async fn fields_elsewhere<D: DataSource>(
     Ok(elsewhere)
 }
 
-/// What is known of the measurements of one source.
+/// Returns the schemas of the measurements that match one source.
 pub async fn schemas<D: DataSource>(
     source: &D,
     place: &Place,
@@ -258,7 +264,7 @@ pub async fn schemas<D: DataSource>(
     let replies = source.catalog(place, &request).await?;
     let mut found = match merge_catalogs(replies, &Pace::new()).await {
         Some(CatalogReply::Schema(schemas)) => {
-            // Of each measurement once, whatever the cores say.
+            // Removes duplicate measurements, which a reply may contain.
             let mut merged = Vec::new();
             merge_schemas(&mut merged, schemas);
             merged
@@ -269,7 +275,7 @@ pub async fn schemas<D: DataSource>(
     Ok(found)
 }
 
-/// The type a name has in some sources.
+/// Returns the type of a reference across all `sources`.
 pub fn type_in(sources: &[ResolvedSource], var: &VarRef) -> Type {
     if let Some(explicit) = var.data_type
         && explicit != crate::influxql::ast::DataType::AnyField
@@ -284,7 +290,7 @@ pub fn type_in(sources: &[ResolvedSource], var: &VarRef) -> Type {
     })
 }
 
-/// The type of a field or tag of a measurement.
+/// Returns the type of a field or tag in a measurement.
 pub fn type_at(schema: &MeasurementSchema, name: &str) -> Type {
     let name = name.as_bytes();
     let mut found = Type::Unknown;
@@ -304,7 +310,7 @@ impl Resolved {
         type_of(expr, &|var| type_in(&self.sources, var))
     }
 
-    /// The type of a column this query gives to one around it.
+    /// Returns the type of a column as the outer query sees it.
     fn type_of_column(&self, name: &str) -> Type {
         for field in &self.fields {
             if field_name(field) == name {
@@ -325,7 +331,7 @@ impl Resolved {
     }
 }
 
-/// Fields with their types, and tags, of all sources.
+/// Returns the typed fields and the tag keys of all sources.
 async fn fields_and_tags(
     sources: &[ResolvedSource],
     pace: &Pace,
@@ -373,7 +379,7 @@ fn typed(name: &str, found: Type) -> Expr {
     Expr::VarRef(VarRef { name: name.to_string(), data_type: data_type(found) })
 }
 
-/// Spells wildcards and patterns out.
+/// Expands wildcards and regexes in the fields and the GROUP BY clause.
 async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, pace: &Pace) -> Result<Resolved> {
     let mut field_wildcard = false;
     for field in &compiled.statement.fields {
@@ -386,7 +392,7 @@ async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, pace: &Pace) -
     if field_wildcard || dimension_wildcard {
         (known, tags) = fields_and_tags(&sources, pace).await?;
     }
-    // Tags that are grouped by are no columns.
+    // GROUP BY tags do not become columns.
     let mut candidates: Vec<(String, Type)> = Vec::new();
     if !known.is_empty() {
         candidates.extend(known);
@@ -508,7 +514,7 @@ async fn expand_field(
     Ok(())
 }
 
-/// The innermost first argument of nested calls, and the call it stands in.
+/// Returns the name and first argument of the innermost nested call.
 fn innermost(expr: &Expr) -> Option<(&str, &Expr)> {
     let Expr::Call(call) = expr else { return None };
     let first = call.args.first()?;
@@ -530,7 +536,7 @@ fn replace_innermost(expr: &mut Expr, with: Expr) {
     }
 }
 
-/// Which fields `f(*)` is spelled out to.
+/// Returns whether `function(*)` expands to fields of this type.
 fn is_expandable(function: &str, found: Type) -> bool {
     match found {
         Type::Float | Type::Integer => true,
@@ -546,7 +552,7 @@ fn is_expandable(function: &str, found: Type) -> bool {
     }
 }
 
-/// Calls of an expression that are no math functions, outermost only.
+/// Collects the outermost non-math calls in an expression.
 pub fn calls_in<'a>(expr: &'a Expr, found: &mut Vec<&'a Expr>) {
     match expr {
         Expr::Call(call) if is_math_function(&call.name) => {
@@ -562,7 +568,7 @@ pub fn calls_in<'a>(expr: &'a Expr, found: &mut Vec<&'a Expr>) {
     }
 }
 
-/// References of an expression that stand outside of calls (math functions are looked into).
+/// Collects the references in an expression that are not arguments of a non-math call.
 pub fn refs_in<'a>(expr: &'a Expr, found: &mut Vec<&'a VarRef>) {
     match expr {
         Expr::Call(call) if is_math_function(&call.name) => {

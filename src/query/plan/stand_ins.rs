@@ -1,16 +1,16 @@
-//! Literals in the place of calls that read nothing but have an answer all the same.
+//! Substitutes literals for calls that have no input but still produce a fill value.
 
 use super::types::is_math_function;
 use crate::influxql::ast::{Expr, Field};
 
-/// The field with each of the calls replaced by its literal.
+/// Returns a copy of `field` with each listed call replaced by its literal.
 pub(super) fn with_stand_ins(field: &Field, stand_ins: &[(&Expr, Expr)]) -> Field {
     let mut field = field.clone();
     put_stand_ins(&mut field.expr, stand_ins);
     field
 }
 
-/// The outermost calls alone are replaced: those within them are not theirs.
+/// Replaces only outermost calls, because a nested call is the input of the call around it.
 fn put_stand_ins(expr: &mut Expr, stand_ins: &[(&Expr, Expr)]) {
     if let Some((_, literal)) = stand_ins.iter().find(|(call, _)| **call == *expr) {
         *expr = literal.clone();

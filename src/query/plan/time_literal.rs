@@ -1,7 +1,8 @@
 //! Time literals: `2006-01-02`, `2006-01-02 15:04:05.999` and `2006-01-02T15:04:05.999+07:00`.
 //!
-//! InfluxDB parses them with Go's `time.Parse`, which is more lenient than RFC 3339. The hour may have one digit,
-//! the fraction may follow a comma, the space may be repeated, and the parts of an offset may be any two digits.
+//! InfluxDB parses them with Go's `time.Parse`, which is more lenient than RFC 3339. The hour may have one
+//! digit, the fraction may follow a comma, the space may be repeated, and the parts of an offset may be any
+//! two digits.
 
 use chrono::{NaiveDate, NaiveDateTime, TimeDelta};
 
@@ -9,7 +10,7 @@ use crate::query::error::{QueryError, Result};
 use crate::query::window::{MAX_TIME, MIN_TIME};
 use crate::time_zone::Zone;
 
-/// Whether a text looks like a date, or a date and a time.
+/// Returns whether a string starts with a date in the form `YYYY-MM-DD`.
 pub fn is_time_literal(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() >= 10
@@ -51,13 +52,13 @@ fn parse(text: &str) -> Option<(NaiveDateTime, Option<TimeDelta>)> {
 struct Cursor<'a>(&'a str);
 
 impl<'a> Cursor<'a> {
-    /// Reads one of the characters.
+    /// Consumes the next character if it is in `any_of`.
     fn skip(&mut self, any_of: &[char]) -> Option<&mut Self> {
         self.0 = self.0.strip_prefix(any_of)?;
         Some(self)
     }
 
-    /// Reads all digits that come next.
+    /// Consumes a run of digits.
     fn digits(&mut self) -> &'a str {
         let (digits, rest) = self.0.split_at(self.0.bytes().take_while(u8::is_ascii_digit).count());
         self.0 = rest;
@@ -126,7 +127,7 @@ mod tests {
             ("2016-01-01   0:00:00,25", Some(day + 250_000_000)),
             ("2016-01-02T00:00:00+24:00", Some(day)),
             ("2015-12-31T22:00:00-01:60", Some(day)),
-            // InfluxDB refuses these three.
+            // InfluxDB rejects the next three.
             ("2016-01-01T00:00:00z", Some(day)),
             ("2015-12-31T23:59:60Z", Some(day)),
             ("2016-01-01T00:00:00.0000000019Z", Some(day + 1)),

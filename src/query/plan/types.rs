@@ -1,4 +1,4 @@
-//! Types of expressions: what a column will hold, and which operands do not go together.
+//! Type inference and type checking for expressions.
 
 use crate::influxql::ast::{Binary, BinaryOp, Call, DataType, Expr};
 use tidemark_engine::model::FieldType;
@@ -18,7 +18,8 @@ pub enum Type {
 }
 
 impl Type {
-    /// Which of two types a column of both has: float over integer over unsigned over string over boolean over tag.
+    /// Returns the type with the higher precedence. From highest to lowest: float, integer, unsigned, string,
+    /// boolean, tag.
     pub fn stronger(self, other: Self) -> Self {
         if self.rank() >= other.rank() { self } else { other }
     }
@@ -35,7 +36,7 @@ impl Type {
         }
     }
 
-    /// As error texts say it.
+    /// Returns the name used in error messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -48,7 +49,7 @@ impl Type {
         }
     }
 
-    /// The column type that carries it; tags are strings.
+    /// Returns the column type that stores this type. Tags are stored as strings.
     pub fn field_type(self) -> Option<FieldType> {
         Some(match self {
             Self::Unknown => return None,
@@ -91,7 +92,7 @@ impl From<DataType> for Type {
     }
 }
 
-/// The written form of a type, for references that carry it.
+/// Converts a type to the AST's `::type` annotation.
 pub fn data_type(of: Type) -> Option<DataType> {
     Some(match of {
         Type::Unknown => return None,
@@ -104,7 +105,8 @@ pub fn data_type(of: Type) -> Option<DataType> {
     })
 }
 
-/// Functions that work row by row, anywhere in an expression.
+/// Returns whether `name` is a math function. These operate row by row and may appear anywhere in an
+/// expression.
 pub fn is_math_function(name: &str) -> bool {
     matches!(
         name,
@@ -129,17 +131,18 @@ pub fn is_math_function(name: &str) -> bool {
     )
 }
 
-/// How many arguments a math function takes.
+/// Returns the number of arguments that a math function takes.
 pub fn math_argument_count(name: &str) -> usize {
     if matches!(name, "atan2" | "pow" | "log") { 2 } else { 1 }
 }
 
-/// Calls that choose points rather than fold them.
+/// Returns whether `name` is a selector, which picks points instead of aggregating them.
 pub fn is_selector(name: &str) -> bool {
     matches!(name, "first" | "last" | "min" | "max" | "percentile" | "sample" | "top" | "bottom")
 }
 
-/// The type of an expression; `resolve` gives that of a reference. Fails where operands do not go together.
+/// Returns the type of an expression, or an error if its operands are incompatible. `resolve` returns the
+/// type of a reference.
 pub fn type_of(expr: &Expr, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Type) -> Result<Type> {
     Ok(match expr {
         Expr::VarRef(var) => resolve(var),
@@ -188,8 +191,8 @@ fn call_type(call: &Call, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Typ
     })
 }
 
-/// An argument that is not a number is no error: the result is null. As in InfluxDB, that null has the type of the
-/// first argument.
+/// Returns the result type of a math function. A non-numeric argument yields null rather than an error. As in
+/// InfluxDB, that null has the type of the first argument.
 fn math_type(name: &str, types: &[Type]) -> Type {
     let first = types.first().copied().unwrap_or(Type::Unknown);
     match name {
@@ -245,7 +248,7 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&crate::influxql::ast::VarRef) 
             _ => None,
         },
         BinaryOp::Divide => match (left, right) {
-            // Although the select list divides integers to a float: a query around reads it as an integer.
+            // The select list computes a float here, but an outer query reads the column as an integer.
             (Type::Integer, Type::Integer) => Some(Type::Integer),
             (Type::Unsigned, Type::Unsigned) => Some(Type::Unsigned),
             _ => (left.is_number() && right.is_number()).then_some(Type::Float),
@@ -257,7 +260,7 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&crate::influxql::ast::VarRef) 
     })
 }
 
-/// What is wrong with an expression's types, with the expression and the types of its references.
+/// Builds a type error that shows the expression with its references annotated by type.
 fn type_error(
     binary: &Binary,
     resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Type,

@@ -1,4 +1,4 @@
-//! A WHERE clause for one measurement: a choice of series, by their tags, and a choice of rows.
+//! Translates a WHERE clause for one measurement into a series filter on tags and a row filter.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use super::types::{Type, data_type};
 use crate::query::error::Result;
 use crate::query::tag_filter::matching;
 
-/// A condition whose names that are fields in any of the sources are so in all.
+/// Annotates each name that is a field in any source with its type, so that all sources treat it as a field.
 pub fn typed<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
     let kind_of = |var: &VarRef| {
         let kind = type_in(sources, var);
@@ -35,7 +35,7 @@ pub fn typed<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Exp
     Cow::Owned(typed)
 }
 
-/// A condition as a choice of series and a choice of rows.
+/// Splits a condition into a series filter and a row filter.
 pub fn split_condition(
     condition: &Expr,
     at: &MeasurementAt,
@@ -83,7 +83,8 @@ fn gather<'a>(condition: &'a Expr, out: &mut Vec<&'a Expr>) {
     }
 }
 
-/// Whether a name means a tag here: one that is no field.
+/// Returns whether a reference is a tag in this measurement. An untyped name is a tag unless it is a known
+/// field.
 fn is_tag(var: &VarRef, at: &MeasurementAt) -> bool {
     match var.data_type {
         Some(DataType::Tag) => true,
@@ -134,7 +135,7 @@ fn field_compared_with_tag(binary: &Binary, at: &MeasurementAt) -> Option<ScanEx
     Some(both(And, is_present, both(op, left, right)))
 }
 
-/// Two tags are equal where a series has both, with one value; in all others they differ.
+/// Translates a comparison of two tags. They are equal only if the series has both with the same value.
 fn tags_compared(op: BinaryOp, left: &VarRef, right: &VarRef, at: &MeasurementAt) -> Option<ScanExpr> {
     use tidemark_engine::scan::request::BinaryOp::{And, Equal, NotEqual, Or};
     let is_both = [left, right].iter().all(|var| is_tag(var, at) && !var.is_time());
@@ -145,13 +146,13 @@ fn tags_compared(op: BinaryOp, left: &VarRef, right: &VarRef, at: &MeasurementAt
     };
     let tag = |var: &VarRef| ScanExpr::Tag(var.name.clone().into_bytes());
     let both = |op, left, right| ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) };
-    // The first is missing, or is not.
+    // `=` also requires the left tag to be present, and `!=` is also true if it is missing.
     let missing = if join == And { NotEqual } else { Equal };
     let first = both(missing, tag(left), ScanExpr::Literal(Value::String(Vec::new())));
     Some(both(join, first, both(op, tag(left), tag(right))))
 }
 
-/// A condition on tags alone, if it is one.
+/// Converts a condition to a series filter. Returns `None` unless it only compares tags with literals.
 pub fn tag_filter(condition: &Expr, at: &MeasurementAt) -> Option<TagFilter> {
     match condition.unparenthesized() {
         Expr::Boolean(constant) => Some(TagFilter::Constant(*constant)),
@@ -234,6 +235,6 @@ mod tests {
         assert_eq!(filter("a = '1' OR v = 2"), None);
         assert_eq!(filter("a =~ /^(1|2)$/"), Some(or(&["1", "2"])));
         let like = TagFilter::Matches { name: b"a".to_vec(), pattern: "x\\{y".to_owned() };
-        assert_eq!(filter("a =~ /x{y/"), Some(like), "as it is read here");
+        assert_eq!(filter("a =~ /x{y/"), Some(like), "the pattern is translated to Rust's regex syntax");
     }
 }
