@@ -1,7 +1,8 @@
-//! SHOW: what exists, from the cores' catalogues and from meta.
+//! SHOW statements, which read the schema from the cores or read the cluster metadata.
 //!
-//! Names, columns and errors are InfluxDB 1.8's. SHOW SERIES, FIELD KEYS and the cardinalities are about one retention
-//! policy (of the source, or the default one); SHOW MEASUREMENTS, TAG KEYS and TAG VALUES about all of a database.
+//! Series names, columns and errors match InfluxDB 1.8. SHOW SERIES, SHOW FIELD KEYS and the cardinality
+//! statements cover one retention policy (the source's or the default). SHOW MEASUREMENTS, SHOW TAG KEYS and
+//! SHOW TAG VALUES cover the whole database.
 
 pub mod cardinality;
 pub mod catalog;
@@ -34,9 +35,9 @@ pub struct Request<'a> {
     pub database: &'a str,
     /// The retention policy of a statement without sources. Empty means the database's default.
     pub retention_policy: &'a str,
-    /// ns.
+    /// The current time, in nanoseconds since the Unix epoch.
     pub now: i64,
-    /// Bytes a core may hold for one question.
+    /// The memory limit per core for one schema query.
     pub budget_bytes: u64,
     pub pace: &'a Pace,
 }
@@ -48,11 +49,11 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Rows of one piece of an answer, and nanoseconds, about, that one takes until it is encoded.
+/// The rows per result chunk, and the approximate cost in nanoseconds of producing and encoding one row.
 const PIECE_ROWS: usize = 1_000;
 const ROW_NS: u64 = 300;
 
-/// LIMIT, where 0 is none, and OFFSET.
+/// LIMIT and OFFSET. A limit of 0 means unlimited.
 #[derive(Debug, Clone, Copy)]
 struct Page {
     limit: u64,
@@ -60,13 +61,13 @@ struct Page {
 }
 
 impl Page {
-    /// The rows up to its end; 0 is all.
+    /// Returns OFFSET + LIMIT, or 0 if there is no limit.
     fn rows_read(&self) -> u64 {
         if self.limit == 0 { 0 } else { self.offset.saturating_add(self.limit) }
     }
 }
 
-/// Sends those rows of a series that are on the page, in pieces; a series without any is not sent.
+/// Sends the rows that fall within `page`, in chunks. Sends nothing if there are none.
 async fn send(
     sink: &mut impl ResultSink,
     pace: &Pace,
@@ -115,11 +116,11 @@ pub async fn series(
 ) -> Result<()> {
     let condition = Condition::new(statement.condition.as_ref(), request)?;
     let page = Page { limit: statement.limit, offset: statement.offset };
-    // In order of names and tags as they are, not of the keys they are escaped in, unless a time range makes it a query
-    // of what the shards hold.
+    // Series are sorted by unescaped measurement and tags. With a time range, InfluxDB queries the shards
+    // instead, so they are sorted by escaped key.
     let mut keys: Vec<(Parts, Vec<u8>)> = Vec::new();
     for (place, names) in Names::by_place(&statement.sources, request, source)? {
-        // InfluxDB's index is the database's: it lists all series, as soon as the policy has a shard.
+        // InfluxDB's index is per database, so it lists all series if the retention policy has any shard.
         let places = match condition.time {
             Some(_) => vec![place],
             None if source.group_ranges(&place, TimeRange::ALL).is_empty() => Vec::new(),
@@ -150,7 +151,7 @@ pub async fn field_keys(
     let mut fields: BTreeMap<Vec<u8>, BTreeSet<_>> = BTreeMap::new();
     for (place, names) in Names::by_place(&statement.sources, request, source)? {
         for schema in catalog::schema(source, &place, &names, TimeRange::ALL, request).await? {
-            // One that has several types has them in the order of their names.
+            // A field with several types is listed once per type, sorted by type name.
             let named = schema.fields.into_iter().map(|(field, kind)| (field, kind.name()));
             fields.entry(schema.measurement).or_default().extend(named);
         }
@@ -165,7 +166,7 @@ pub async fn field_keys(
     Ok(())
 }
 
-/// `meta` and `user` are for `ON *.*`, which lists what the user may read.
+/// Executes SHOW MEASUREMENTS. `meta` and `user` restrict `ON *.*` to the databases that the user may read.
 pub async fn measurements(
     statement: &ShowMeasurements,
     request: &Request<'_>,
@@ -209,8 +210,8 @@ pub async fn measurements(
     send(sink, request.pace, Cut::Never, b"measurements", columns, rows, page).await
 }
 
-/// Databases and retention policies (`None`: all) to list, and whether rows name them. A database that does not exist
-/// has no measurements.
+/// Returns the databases and retention policies to list (`None` means all policies), and whether the rows
+/// include those names. A nonexistent database yields an empty list.
 fn scope(
     statement: &ShowMeasurements,
     request: &Request<'_>,
@@ -240,8 +241,10 @@ fn scope(
     })
 }
 
-/// Measurements for which a condition holds. It is about measurements, not series: `a = 'x'` holds where any series has
-/// it, `a != 'x'` where there is the tag and no series has that value, in any of the places.
+/// Returns the measurements that satisfy a condition in any of the retention policies.
+///
+/// The condition applies to measurements rather than series. `a = 'x'` matches if any series has that value.
+/// `a != 'x'` matches if the measurement has the tag and no series has that value.
 async fn measurements_where(
     condition: &Expr,
     source: &impl DataSource,
@@ -266,7 +269,7 @@ async fn measurements_where(
     holding(condition, &names, &values)
 }
 
-/// Values by tag and measurement.
+/// Tag values by tag key, then by measurement.
 type TagValues = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<Vec<u8>>>>;
 
 fn holding(condition: &Expr, names: &[Vec<u8>], values: &TagValues) -> Result<BTreeSet<Vec<u8>>> {

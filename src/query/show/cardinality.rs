@@ -1,7 +1,7 @@
 //! SHOW … CARDINALITY.
 //!
-//! Without EXACT and without any clause, series and measurements are counted over the whole database into one number. All
-//! other forms count per measurement and tags grouped by, in one retention policy.
+//! Without EXACT or any clause, series and measurements are counted over the whole database and returned as
+//! one number. All other forms count per measurement and GROUP BY tag set within one retention policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,8 @@ fn counted(name: &[u8], tags: Vec<(Vec<u8>, Vec<u8>)>, column: &str, count: u64)
     Series { tags, cut: Cut::Rows, ..Series::from_rows(name, &[column], vec![vec![count]]) }
 }
 
-/// Exact while the list fits a query's memory; beyond that each shard's own number of series, added up.
+/// Counts exactly if the series keys fit in the query's memory limit. Otherwise sums the series counts of the
+/// shards.
 async fn estimate(
     statement: &ShowCardinality,
     request: &Request<'_>,
@@ -96,10 +97,10 @@ async fn estimate(
     Ok(count + beyond_memory)
 }
 
-/// Measurement (empty where it is what is counted) and tags.
+/// A measurement name and a tag set. The name is empty when measurements are being counted.
 type Group = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
-/// The distinct things per group.
+/// Returns the distinct items in each group.
 async fn count(
     statement: &ShowCardinality,
     request: &Request<'_>,
@@ -158,7 +159,7 @@ async fn count(
     Ok(groups)
 }
 
-/// The tags of a GROUP BY clause, sorted.
+/// Returns the sorted tag keys of a GROUP BY clause.
 fn dimensions(dimensions: &[Dimension], all_tags: &BTreeSet<&[u8]>) -> Result<Vec<Vec<u8>>> {
     let mut tags: BTreeSet<Vec<u8>> = BTreeSet::new();
     for dimension in dimensions {

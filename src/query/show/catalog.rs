@@ -1,4 +1,4 @@
-//! Questions to the catalogues of all cores, with the answers merged.
+//! Sends schema queries to all cores and merges the replies.
 
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::pace::sorted::sorted;
@@ -17,10 +17,10 @@ use crate::query::tag_filter::{self, tag_filter};
 
 use super::Request;
 
-/// Which measurements a FROM clause names.
+/// The measurements that a FROM clause selects.
 #[derive(Debug, Default)]
 pub struct Names {
-    /// No clause: all.
+    /// Set if there is no FROM clause.
     all: bool,
     exact: Vec<Vec<u8>>,
     patterns: Vec<Pattern>,
@@ -31,7 +31,7 @@ impl Names {
         Self { all: true, ..Self::default() }
     }
 
-    /// Qualifiers are read over.
+    /// Builds a filter from `sources`, ignoring their database and retention policy qualifiers.
     pub fn new(sources: &[Source]) -> Result<Self> {
         if sources.is_empty() {
             return Ok(Self::all());
@@ -91,7 +91,7 @@ impl Names {
             || self.patterns.iter().any(|pattern| pattern.is_match(name))
     }
 
-    /// As a list for the cores; `None` is all. Patterns are looked up first.
+    /// Returns the selected names, or `None` for all measurements. Regexes are resolved with a schema query.
     async fn listed(
         &self,
         source: &impl DataSource,
@@ -113,10 +113,10 @@ impl Names {
     }
 }
 
-/// A WHERE clause in its two parts.
+/// A WHERE clause split into a time range and the remaining condition.
 #[derive(Debug, Default)]
 pub struct Condition {
-    /// What is not about time.
+    /// The non-time part.
     pub expr: Option<Expr>,
     pub time: Option<TimeRange>,
 }
@@ -124,7 +124,7 @@ pub struct Condition {
 impl Condition {
     pub fn new(condition: Option<&Expr>, request: &Request<'_>) -> Result<Self> {
         let condition = Self::split(condition, request)?;
-        // What cannot be asked of any series is refused even where there is none.
+        // An invalid series filter is rejected even if there are no series.
         if let Some(expr) = &condition.expr {
             tag_filter(expr, &|_| false)?;
         }
@@ -143,7 +143,8 @@ impl Condition {
         Ok(Self { expr, time })
     }
 
-    /// As [`Condition::new`], for a clause that may name fields: those are refused later, with a better reason.
+    /// Splits a clause without validating it. It may name fields, which the caller rejects later with a
+    /// clearer error.
     pub fn for_delete(condition: Option<&Expr>, request: &Request<'_>) -> Result<Self> {
         Self::split(condition, request)
     }
@@ -173,8 +174,8 @@ async fn ask(
 }
 
 fn unexpected<T>() -> Result<T> {
-    debug_assert!(false, "BUG: a core answered another question");
-    Err(QueryError::statement("BUG: a core answered another question"))
+    debug_assert!(false, "BUG: schema reply does not match the query kind");
+    Err(QueryError::statement("BUG: schema reply does not match the query kind"))
 }
 
 async fn all_measurements(
@@ -215,7 +216,8 @@ pub async fn schema(
     }
 }
 
-/// Measurements with the filter that is to be asked of their series: fields differ from measurement to measurement.
+/// Groups measurements by their series filter. The filter can differ because a name may be a field in only
+/// some measurements.
 async fn filters(
     source: &impl DataSource,
     place: &Place,
@@ -243,7 +245,7 @@ async fn filters(
     Ok(found)
 }
 
-/// One list of all; a single one is not copied.
+/// Concatenates lists, reusing the first one's allocation.
 fn joined<T>(lists: Vec<Vec<T>>) -> Vec<T> {
     let mut lists = lists.into_iter();
     let mut first = lists.next().unwrap_or_default();
@@ -251,8 +253,10 @@ fn joined<T>(lists: Vec<Vec<T>>) -> Vec<T> {
     first
 }
 
-/// Canonical keys of the series for which a condition holds, sorted. `count_max`: no more than the first ones are wanted, in
-/// order of their tags, or of keys where there is a time range; 0 is all.
+/// Returns the sorted canonical keys of the series that match a condition.
+///
+/// If `count_max` is not 0, only that many leading series are required. They are ordered by tags, or by key
+/// if there is a time range.
 pub async fn series(
     source: &impl DataSource,
     place: &Place,
@@ -276,8 +280,8 @@ pub async fn series(
     Ok(sorted(joined(keys), request.pace).await)
 }
 
-/// (measurement, tag, value) of the series for which a condition holds; `count_max`: the first ones of each measurement, 0 is
-/// all.
+/// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, only
+/// that many leading values are required per measurement.
 pub async fn tag_values_where(
     source: &impl DataSource,
     place: &Place,
@@ -299,7 +303,7 @@ pub async fn tag_values_where(
     Ok(joined(values))
 }
 
-/// (measurement, tag, value) of all series.
+/// Returns (measurement, tag key, value) for all series.
 pub async fn tag_values(
     source: &impl DataSource,
     place: &Place,
@@ -309,7 +313,7 @@ pub async fn tag_values(
     tag_values_where(source, place, &Names::all(), &keys, &Condition::default(), 0, request).await
 }
 
-/// What the cores would have to read for everything; its number of series counts a series once per shard.
+/// Returns the cost of scanning the whole retention policy. Each series is counted once per shard.
 pub async fn cost(source: &impl DataSource, place: &Place, request: &Request<'_>) -> Result<ScanCost> {
     match ask(source, place, request, None, TimeRange::ALL, None, CatalogKind::Cost, 0).await? {
         None => Ok(ScanCost::default()),

@@ -1,4 +1,4 @@
-//! SHOW of what the catalogue of the cluster knows, and of running queries.
+//! SHOW statements that read the cluster metadata, node status or running queries.
 
 use tidemark_engine::model::NodeId;
 
@@ -13,9 +13,9 @@ use crate::query::result::{Cell, ResultSink, Series};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningQuery {
     pub id: u64,
-    /// Where there are several.
+    /// Set only if the cluster has several nodes.
     pub node: Option<RunningNode>,
-    /// Passwords redacted.
+    /// The query text with passwords redacted.
     pub text: String,
     pub database: String,
     pub duration_ns: i64,
@@ -27,7 +27,7 @@ pub struct RunningQuery {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningNode {
     pub id: u64,
-    /// As KILL QUERY … ON takes it.
+    /// The address in the form that KILL QUERY … ON accepts.
     pub host: String,
 }
 
@@ -35,12 +35,12 @@ fn integer(number: u64) -> Cell {
     Cell::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-/// The catalogue's answers are sent even without rows: clients see the columns.
+/// Sends a series even if it has no rows, so that clients see the columns.
 async fn send(sink: &mut impl ResultSink, name: &str, columns: &[&str], rows: Vec<Vec<Cell>>) -> Result<()> {
     sink.series(Series::from_rows(name.as_bytes(), columns, rows)).await
 }
 
-/// Those the user may read or write.
+/// Lists the databases that the user may read or write.
 pub async fn databases(meta: &Data, user: Option<&UserInfo>, sink: &mut impl ResultSink) -> Result<()> {
     let visible = |name: &str| {
         user.is_none_or(|user| user.may(Privilege::Read, name) || user.may(Privilege::Write, name))
@@ -98,7 +98,7 @@ pub async fn continuous_queries(
     Ok(())
 }
 
-/// Databases without subscriptions are not listed.
+/// Lists subscriptions by database, omitting databases that have none.
 pub async fn subscriptions(meta: &Data, sink: &mut impl ResultSink) -> Result<()> {
     for database in &meta.databases {
         let mut rows = Vec::new();
@@ -124,17 +124,17 @@ pub async fn subscriptions(meta: &Data, sink: &mut impl ResultSink) -> Result<()
     Ok(())
 }
 
-/// When a group's data may go: its end plus what its policy keeps.
+/// Formats a shard group's expiry time, which is its end plus the retention duration.
 fn expiry(end: i64, duration: i64) -> String {
     seconds(end.saturating_add(duration))
 }
 
-/// Whole seconds, as InfluxDB prints the bounds of groups.
+/// Formats a timestamp in whole seconds, as InfluxDB does for shard group bounds.
 fn seconds(time: i64) -> String {
     rfc3339(time.div_euclid(SECOND).saturating_mul(SECOND))
 }
 
-/// An owner of a shard; one that still fetches its copy, or goes, says so.
+/// Formats a shard owner, with a suffix if it is still copying the shard or is leaving.
 fn shown(owner: &ShardOwner) -> String {
     match owner.state {
         OwnerState::Joining => format!("{} (copying)", owner.node),
@@ -199,15 +199,15 @@ pub async fn shard_groups(meta: &Data, sink: &mut impl ResultSink) -> Result<()>
     send(sink, "shard groups", &columns, rows).await
 }
 
-/// What the catalogue does not tell of the nodes.
+/// Live node status that is not part of the cluster metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodesNow {
     pub leader: Option<NodeId>,
-    /// They lack something that others have.
+    /// The nodes that are missing writes.
     pub behind: Vec<NodeId>,
-    /// And how old the oldest of it is, ns, where that is known.
+    /// Lagging nodes with the age of their oldest missing write in nanoseconds, if known.
     pub lacking: Vec<(NodeId, u64)>,
-    /// And for how long nothing was heard of them, ns.
+    /// Unreachable nodes with the time since last contact in nanoseconds.
     pub silent: Vec<(NodeId, u64)>,
 }
 
@@ -249,7 +249,8 @@ pub async fn servers(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) ->
     send(sink, "meta_nodes", &columns, meta.collect()).await
 }
 
-/// Every shard with the copies its policy wants and those that are there and current; those that lack most come first.
+/// Lists every shard with its target and up-to-date replica counts. Under-replicated shards come first,
+/// starting with those that have the fewest replicas.
 pub async fn replication(meta: &Data, now: &NodesNow, sink: &mut impl ResultSink) -> Result<()> {
     let owner = |owner: &ShardOwner| match now.is_well(owner.node) {
         true => shown(owner),
@@ -305,7 +306,7 @@ pub async fn rejects(rejects: &[Reject], sink: &mut impl ResultSink) -> Result<(
 
 pub async fn queries(running: &[RunningQuery], sink: &mut impl ResultSink) -> Result<()> {
     let row = |query: &RunningQuery| {
-        // Cut to the greatest unit that fits.
+        // Truncates the duration to the largest unit that fits.
         let unit = [SECOND, MILLISECOND, MICROSECOND]
             .into_iter()
             .find(|unit| query.duration_ns >= *unit)

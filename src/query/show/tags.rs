@@ -1,7 +1,7 @@
 //! SHOW TAG KEYS and SHOW TAG VALUES.
 //!
-//! Both are about all retention policies of a database: qualifiers of their sources are read over, and so are SLIMIT and
-//! SOFFSET, as InfluxDB does.
+//! Both cover all retention policies of a database. As in InfluxDB, source qualifiers, SLIMIT and SOFFSET are
+//! ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -55,7 +55,7 @@ pub async fn tag_values(
 ) -> Result<()> {
     let places = source.places(request.required_database()?)?;
     let mut condition = Condition::new(statement.condition.as_ref(), request)?;
-    // `value` is the column of the answer, not a tag.
+    // `value` refers to the result column, not to a tag.
     let of_value = condition.expr.as_ref().and_then(|expr| part(expr, true));
     condition.expr = condition.expr.as_ref().and_then(|expr| part(expr, false));
     let patterns = patterns(of_value.as_ref())?;
@@ -87,7 +87,7 @@ pub async fn tag_values(
     Ok(())
 }
 
-/// The tag keys a `WITH KEY` clause asks for, where they have to be looked up.
+/// Returns the tag keys that a `WITH KEY` clause selects. Queries the schema unless the clause lists them.
 pub(super) async fn keys_matching(
     wanted: &TagKeyMatch,
     source: &impl DataSource,
@@ -119,7 +119,8 @@ pub(super) async fn keys_matching(
     Ok(keys.into_iter().filter(|key| matches(key)).collect())
 }
 
-/// The comparisons of `value`, or all others; what is left out leaves its sibling alone.
+/// Extracts the comparisons on `value` if `on_value` is set, and all other terms otherwise. An AND or OR that
+/// loses one operand is replaced by the other.
 fn part(expr: &Expr, of_value: bool) -> Option<Expr> {
     match expr {
         Expr::Paren(inner) => part(inner, of_value).map(|inner| Expr::Paren(Box::new(inner))),
@@ -137,7 +138,7 @@ fn part(expr: &Expr, of_value: bool) -> Option<Expr> {
     }
 }
 
-/// The patterns of a condition, each compiled once.
+/// Compiles the regexes in a condition.
 fn patterns(expr: Option<&Expr>) -> Result<HashMap<Regex, Pattern>> {
     let mut regexes = Vec::new();
     if let Some(expr) = expr {
@@ -151,7 +152,7 @@ fn patterns(expr: Option<&Expr>) -> Result<HashMap<Regex, Pattern>> {
     regexes.into_iter().map(compile).collect()
 }
 
-/// Whether a condition made of comparisons of `value` holds. A comparison with anything but text is false.
+/// Evaluates a condition on the `value` column. A comparison with anything but a string or regex is false.
 fn value_holds(expr: &Expr, patterns: &HashMap<Regex, Pattern>, value: &[u8]) -> bool {
     let binary = match expr {
         Expr::Paren(inner) => return value_holds(inner, patterns, value),

@@ -1,4 +1,4 @@
-//! SHOW against a catalogue in memory, with answers recorded from influxd 1.6.7.
+//! Tests SHOW against an in-memory schema. The expected results were recorded from influxd 1.6.7.
 
 use std::cell::RefCell;
 
@@ -16,7 +16,7 @@ use crate::meta::{self, Command};
 use crate::query::result::Collected;
 use crate::query::source::{ChunkStream, Place};
 
-/// Series with their fields and one timestamp each, in the database `db0`.
+/// A data source with one database, `db0`. Each series has its fields and one timestamp.
 pub struct Catalog {
     pub meta: RefCell<Data>,
     pub series: RefCell<Vec<(&'static str, Vec<(&'static str, FieldType)>, i64)>>,
@@ -50,7 +50,7 @@ fn passes(filter: &TagFilter, key: &[u8]) -> bool {
 }
 
 impl Catalog {
-    /// What the recorded answers were asked of.
+    /// Returns the data set from which the expected results were recorded.
     pub fn recorded() -> Self {
         use FieldType::*;
         let mut meta = Data::default();
@@ -108,7 +108,7 @@ impl DataSource for Catalog {
                     .is_none_or(|names| names.iter().any(|name| *name == *measurement))
                 && request.series.as_ref().is_none_or(|filter| passes(filter, key.as_bytes()))
         });
-        // Two cores, to be merged.
+        // Simulates two cores so that replies must be merged.
         let mut replies = Vec::new();
         for core in 0..2 {
             let mine: Vec<_> = chosen.clone().filter(|(key, ..)| key.len() % 2 == core).collect();
@@ -168,7 +168,7 @@ impl DataSource for Catalog {
     }
 }
 
-/// An answer on one line: `name{tags}: a b, c d`.
+/// Formats a result on one line: `name{tags}: a b, c d`.
 pub fn print(answer: &Collected) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut out = Vec::new();
@@ -215,7 +215,7 @@ fn ask(text: &str, on: &str) -> std::string::String {
             Statement::ShowCardinality(show) => {
                 cardinality::cardinality(show, &request, &catalog, &mut sink).await
             }
-            other => panic!("not a SHOW of data: {other}"),
+            other => panic!("not a schema SHOW statement: {other}"),
         }
     });
     match result {
@@ -288,7 +288,7 @@ fn series_are_listed_by_their_tags() {
         ("SHOW SERIES WHERE host", "error: invalid condition expression: host"),
         ("SHOW SERIES WHERE host < 'a'", "error: invalid tag comparison operator"),
         ("SHOW SERIES WHERE f(host) = 'a'", "error: invalid function call in condition: f(host)"),
-        // A field tells nothing about a series.
+        // A condition on a field does not filter series.
         (
             "SHOW SERIES FROM gpu, disk WHERE value = 'x'",
             ": gpu,host=server02,region=useast, gpu,host=server03,region=caeast",
@@ -357,7 +357,8 @@ fn field_keys_have_their_types() {
     check(&[
         (
             "SHOW FIELD KEYS",
-            "cpu: s string, value float; disk: b boolean; gpu: value integer; notags: v float; we ird: f f float",
+            "cpu: s string, value float; disk: b boolean; gpu: value integer; \
+             notags: v float; we ird: f f float",
         ),
         ("SHOW FIELD KEYS FROM cpu, /d$|i/ LIMIT 1", "cpu: s string; disk: b boolean; we ird: f f float"),
         ("SHOW FIELD KEYS OFFSET 1", "cpu: value float"),
@@ -408,7 +409,7 @@ fn pages_of_many_series_come_in_pieces_and_give_way() {
         let mut sink = Collected::default();
         let is_at_once = block_on(poll_once(series(&show, &request, &catalog, &mut sink))).is_some();
         sink.series.clear();
-        block_on(series(&show, &request, &catalog, &mut sink)).expect("an answer");
+        block_on(series(&show, &request, &catalog, &mut sink)).expect("SHOW SERIES succeeds");
         let cells =
             sink.series.iter().flat_map(|piece| (0..piece.rows()).map(|row| piece.values[0].get(row)));
         let listed: Vec<_> = cells.collect();
