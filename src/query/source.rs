@@ -1,8 +1,8 @@
-//! What a query asks of the cores, whoever they are.
+//! The interface between the query layer and stored data.
 //!
-//! [`DataSource`] is the only way from the query layer to data: the server's side ([`fan_out`]) fans out to the cores that own the
-//! shards of a place in time; the side in memory serves tests. Merging is not its task: it hands over one stream or
-//! reply per core, and [`super::exec::merge`] joins them.
+//! The query layer reads only through [`DataSource`]. The server's implementation sends each request to the
+//! cores that own the relevant shards, and tests use an in-memory implementation. A source returns one stream
+//! or reply per core, and [`super::exec::merge`] merges them.
 
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::TimeRange;
@@ -20,52 +20,53 @@ pub mod peers;
 pub mod pieces;
 pub mod tag_cores;
 
-/// A retention policy of a database, both by name and both known to exist.
+/// The names of a database and one of its retention policies, both known to exist.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
     pub database: String,
     pub retention_policy: String,
 }
 
-/// The data of all cores. One per query or per core; cheap to borrow.
+/// Read access to the data on all cores. Each query or core has its own instance.
 pub trait DataSource {
     type Stream: ChunkStream;
 
-    /// From now on [`catalog`](Self::catalog) may answer with what was so a moment ago. Whoever makes use of that asks
-    /// [`is_confirmed`](Self::is_confirmed) before anything follows from it.
+    /// Allows [`query_schema`](Self::query_schema) to return cached results that may be stale. The caller
+    /// must call [`validate_cached_schema`](Self::validate_cached_schema) before it acts on them.
     fn trust(&self) {}
 
-    /// Whether all answers since [`trust`](Self::trust) are true; the next ones will be.
+    /// Returns whether all results since [`allow_cached_schema`](Self::allow_cached_schema) were current.
+    /// Later results are always current.
     async fn is_confirmed(&self) -> bool {
         true
     }
 
-    /// Resolves names; an empty retention policy is the database's default. Fails with "database not found: x",
-    /// "default retention policy not set for: x" or "retention policy not found: x".
+    /// Resolves a retention policy. An empty name means the database's default. Fails with "database not
+    /// found: x", "default retention policy not set for: x" or "retention policy not found: x".
     fn place(&self, database: &str, retention_policy: &str) -> Result<Place>;
 
-    /// Every retention policy of a database, for statements that are about all of them.
+    /// Returns all retention policies of a database.
     fn places(&self, database: &str) -> Result<Vec<Place>>;
 
-    /// The ranges of the place's shard groups that overlap a time range, ascending.
+    /// Returns the time ranges of the shard groups that overlap `time`, in ascending order.
     fn group_ranges(&self, place: &Place, time: TimeRange) -> Vec<TimeRange>;
 
-    /// How many shards of the place overlap the request's time range: EXPLAIN tells.
+    /// Returns the number of shards that overlap `time`, for EXPLAIN.
     fn shard_count(&self, place: &Place, time: TimeRange) -> u64;
 
-    /// One reply per core. `request.shards` is filled in by the source: all shards of the place that overlap
-    /// `request.time`.
+    /// Runs a schema query and returns one reply per core. The source sets `request.shards` to the policy's
+    /// shards that overlap `request.time`.
     async fn catalog(&self, place: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>>;
 
-    /// One stream per core that owns shards of the place in `request.time`; `request.shards` is filled in by the
-    /// source. Dropping a stream ends its scan.
+    /// Starts a scan and returns one stream per core that owns shards in `request.time`. The source sets
+    /// `request.shards`. Dropping a stream cancels its scan.
     async fn scan(&self, place: &Place, request: &ScanRequest) -> Result<Vec<Self::Stream>>;
 }
 
-/// A scan's chunks from one core, in the order [`ScanChunk`] promises.
+/// The chunks of a scan on one core, in the order documented on [`ScanChunk`].
 pub trait ChunkStream {
     async fn next(&mut self) -> EngineResult<Option<ScanChunk>>;
 
-    /// The most memory the scan held at once, bytes; known when it has ended.
+    /// Returns the scan's peak memory use in bytes. The value is final once the scan has ended.
     fn peak_bytes(&self) -> u64;
 }

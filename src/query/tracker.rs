@@ -1,7 +1,7 @@
-//! The queries that run on a core: listed, killed, limited in number and time.
+//! Tracks the queries running on a core, for listing, killing and limiting concurrency.
 //!
-//! One per core; ends with it. Ids are unique on the node without asking other cores: core `c` of `n` gives out
-//! `c + 1`, `c + 1 + n`, and so on.
+//! Each core has its own tracker. Query IDs are unique on the node without coordination, because core `c` of
+//! `n` assigns `c + 1`, `c + 1 + n`, and so on.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::error::{QueryError, Result};
 use crate::cores::{KillOutcome, QueryInfo};
 use crate::runtime::Gauges;
 
-/// Places beyond the limit that only administrators get.
+/// The extra slots above the concurrency limit that are reserved for administrators.
 const ADMINISTRATOR_PLACES: u64 = 1;
 
 /// The running queries of one core; cheap to clone.
@@ -26,34 +26,34 @@ struct Inner {
     core: usize,
     /// Queries running on each core of the node.
     counts: Gauges,
-    /// Of the node; 0 is no limit.
+    /// The node-wide concurrency limit, or 0 for unlimited.
     queries_max: u64,
 }
 
-/// What a query may claim when there are as many as may be.
+/// Determines how the concurrency limit applies to a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     Usual,
-    /// Finds a place that is kept for administrators.
+    /// May use the slots reserved for administrators.
     Administrator,
-    /// Statements that only look at the server, or end a query, are never refused: nobody could see what keeps it busy. Nor do
-    /// they take a place.
+    /// Never rejected and not counted. Statements that inspect the server or kill a query are exempt so that
+    /// an overloaded server can be diagnosed.
     Free,
 }
 
 struct Running {
-    /// Empty until the query first waits.
+    /// Empty until the query first yields.
     text: String,
     database: String,
     started_ns: u64,
     control: Control,
 }
 
-/// A query from its begin to its end, which is when this is dropped.
+/// A guard that unregisters a running query when dropped.
 pub struct Tracked {
     inner: Rc<Inner>,
     id: u64,
-    /// Whether it takes the place of another one.
+    /// Whether the query counts toward the concurrency limit.
     is_counted: bool,
 }
 
@@ -71,7 +71,8 @@ impl Tracked {
         self.id
     }
 
-    /// Says what lists show of the query. Nobody can ask before it first waits.
+    /// Sets the text that SHOW QUERIES displays. This can be deferred until the query first yields, because
+    /// it cannot be listed earlier.
     pub fn name(&self, text: String) {
         if let Some(query) = self.inner.running.borrow_mut().get_mut(&self.id) {
             query.text = text;
@@ -80,7 +81,7 @@ impl Tracked {
 }
 
 impl Tracker {
-    /// `counts` are the node's, and `queries_max` its limit.
+    /// Creates the tracker for `core`. `counts` and `queries_max` are node-wide.
     pub fn new(core: usize, counts: Gauges, queries_max: u64) -> Self {
         Self(Rc::new(Inner {
             running: RefCell::default(),
@@ -92,7 +93,7 @@ impl Tracker {
         }))
     }
 
-    /// Begins a query, unless there are too many.
+    /// Registers a query. Fails if the concurrency limit is reached.
     pub fn begin(
         &self,
         database: &str,
@@ -136,7 +137,7 @@ impl Tracker {
         running.iter().map(info).collect()
     }
 
-    /// Ends a query at its next step.
+    /// Cancels a query at its next step.
     pub fn kill(&self, id: u64) -> KillOutcome {
         match self.0.running.borrow().get(&id) {
             None => KillOutcome::Unknown,
@@ -148,7 +149,7 @@ impl Tracker {
         }
     }
 
-    /// Ends all: the server stops.
+    /// Cancels all queries for shutdown.
     pub fn end_all(&self) {
         for query in self.0.running.borrow().values() {
             query.control.end(End::Shutdown);

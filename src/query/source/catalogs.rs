@@ -1,10 +1,11 @@
-//! Joins what cores say of what exists: series, names, schemas and costs, each without duplicates.
+//! Merges schema query replies from several cores.
 
 use tidemark_engine::pace::Pace;
 use tidemark_engine::pace::sorted::union;
 use tidemark_engine::scan::request::{CatalogReply, MeasurementSchema, ScanCost};
 
-/// One catalogue from those of all cores (of one place). Series are merged without duplicates.
+/// Merges the cores' replies for one retention policy and removes duplicates. Returns `None` if there are no
+/// replies.
 pub async fn merge_catalogs(replies: Vec<CatalogReply>, pace: &Pace) -> Option<CatalogReply> {
     let mut replies = replies.into_iter();
     let mut merged = replies.next()?;
@@ -21,14 +22,14 @@ pub async fn merge_catalogs(replies: Vec<CatalogReply>, pace: &Pace) -> Option<C
             }
             (CatalogReply::Schema(into), CatalogReply::Schema(from)) => merge_schemas(into, from),
             (CatalogReply::Cost(into), CatalogReply::Cost(from)) => add_costs(into, &from),
-            _ => debug_assert!(false, "cores answered different questions"),
+            _ => debug_assert!(false, "cores returned different kinds of schema reply"),
         }
     }
     Some(merged)
 }
 
-/// Joins schemas by measurement: all fields with all their types, all tag keys. Both lists are walked once, for there may be a
-/// hundred thousand measurements; `from` may have one several times.
+/// Merges schemas by measurement, keeping every field type and tag key. `from` may repeat a measurement. The
+/// merge takes a single pass because there can be 100,000 measurements.
 pub fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<MeasurementSchema>) {
     from.sort_by(|a, b| a.measurement.cmp(&b.measurement));
     let mut held = std::mem::take(into).into_iter().peekable();

@@ -1,13 +1,15 @@
-//! The data of all nodes, as queries see it.
+//! The read coordinator, which routes scans and schema queries to local cores and remote nodes.
 //!
-//! A place in time is a list of shards; each core that has some of them gets the request with its own shards in it. Those that do
-//! not lie on this node are asked of [`peers`](super::peers), which deal them to their cores in the same way ([`served`]).
-//! What exists is told of whole shards, as InfluxDB does, whatever part of their time is asked about. What the cores said
-//! of a measurement is [`kept`](super::kept); those that have no series with the tags asked for are then left out. Only the
-//! node itself knows at once of new series, so that it alone leaves out cores of its own.
+//! A retention policy and a time range select a list of shards. Each local core receives the request with its
+//! own shards. Remote shards are read through [`Peers`], and the remote node distributes them to its cores in
+//! the same way.
 //!
-//! A node that was away asks others for its own shards, too, until it has caught up. One that may not know of all shards
-//! and deletes there are answers with a warning.
+//! As in InfluxDB, a schema query covers whole shards, even if its time range only partly overlaps them.
+//! Replies are cached in a [`SchemaCache`], which also lets a query skip cores that have no matching series.
+//! Each node prunes only its own cores, because only that node learns of its new series immediately.
+//!
+//! A node that was down reads even its own shards from other replicas until it has caught up. If a node may
+//! not know of all shards and deletes, its results carry a warning.
 
 mod served;
 
@@ -40,46 +42,49 @@ use crate::query::error::{QueryError, Result};
 use crate::query::source::{ChunkStream, DataSource, Place};
 use crate::runtime::Priority;
 
-/// Memory that finding out where series are may take on a core.
+/// The memory limit per core for building a [`TagCoreIndex`].
 const FINDING_BYTES_MAX: u64 = 4 << 20;
 
-/// After finding out where series are, so many times as long there is no other: new series may make all of it void.
+/// After building a [`TagCoreIndex`], a core waits this multiple of the build time before it builds another,
+/// because any new series invalidates the result.
 const FINDING_PAUSE: u64 = 20;
 
-/// Whoever asks waits so long for deletes that this node has missed, and looks this often.
+/// The longest that a query waits for this node to apply missed deletes, and the polling interval for all
+/// waits.
 const DELETES_MAX: Duration = Duration::from_secs(4);
 const LOOKS: Duration = Duration::from_millis(10);
 
-/// And so long for a catalogue that others have, or for their word.
+/// The longest that a query waits for newer cluster metadata or for the status of other nodes.
 const NEWS_MAX: Duration = Duration::from_secs(1);
 
-/// So long after its start a node rather waits for what was kept for it than answers without.
+/// For this long after startup, queries wait for hinted handoff instead of returning incomplete results.
 const HINTS_MAX: Duration = Duration::from_secs(2);
 
-/// Shards of this node by the core that has them.
+/// Local shards, grouped by owning core.
 type ByCore = BTreeMap<usize, Vec<ShardRef>>;
 
-/// Where the shards of a question are.
+/// The shards of a query, split into local and remote.
 #[derive(Default)]
 struct Shards {
     here: ByCore,
     away: Vec<Away>,
 }
 
-/// One per core; cheap to clone.
+/// The server's [`DataSource`]. Each core has one, and clones are cheap.
 #[derive(Clone)]
 pub struct FanOut {
     cores: Cores,
     peers: Peers,
     started_ns: u64,
     kept: Rc<RefCell<Kept>>,
-    /// When it may be found out again where series are; `u64::MAX` meanwhile.
+    /// The earliest time for the next [`TagCoreIndex`] build, or `u64::MAX` while one is running.
     next_finding_ns: Rc<Cell<u64>>,
-    /// The cores of this node's shards, as of the catalogue with this index: other nodes name shards alone.
+    /// A metadata index and the core of each local shard at that index. Requests from other nodes name only
+    /// shards.
     placements: Rc<RefCell<(u64, Rc<HashMap<ShardId, usize>>)>>,
-    /// Of the statement: a node was asked that has not caught up.
+    /// Whether the current statement read from a node that has not caught up.
     may_lack_rows: Rc<Cell<bool>>,
-    /// Of the statement, too.
+    /// The cached schemas that the current statement has used but not yet validated.
     trust: Rc<Trust>,
 }
 
@@ -90,12 +95,12 @@ impl FanOut {
         Self { cores, peers, started_ns, kept, next_finding_ns, placements, may_lack_rows, trust }
     }
 
-    /// The same data, asked for by a statement that has this way to the cores.
+    /// Returns a copy with fresh per-statement state that reaches the cores through `cores`.
     pub fn through(&self, cores: Cores) -> Self {
         Self { cores, may_lack_rows: Rc::default(), trust: Rc::default(), ..self.clone() }
     }
 
-    /// Whether the statement's answer came from nodes that may not have had everything yet.
+    /// Returns whether the statement read from a node that may be missing writes.
     pub fn may_lack_rows(&self) -> bool {
         self.may_lack_rows.get()
     }
@@ -113,7 +118,7 @@ impl FanOut {
         Rc::clone(&placements.1)
     }
 
-    /// Leaves out cores that are known to have no series that fulfil the condition.
+    /// Removes the cores that are known to have no series matching `filter`.
     fn leave_out(&self, by_core: &mut ByCore, measurement: &[u8], filter: Option<&TagFilter>) {
         let Some(filter) = filter.filter(|_| by_core.len() > 1) else { return };
         let shards = by_core.values().flatten().map(|shard| shard.shard).collect();
@@ -132,11 +137,11 @@ impl FanOut {
         }
     }
 
-    /// Finds out which cores have which series, for questions to come.
+    /// Builds and caches a [`TagCoreIndex`] for later queries.
     async fn find_out(self, question: Question, by_core: ByCore) {
         let now_ns = || self.cores.runtime().monotonic_ns();
         let (begun_ns, changes) = (now_ns(), self.cores.schema_changes());
-        // What fails leaves all cores to be asked.
+        // If the build fails, queries continue to use all cores.
         if let Ok(known) = self.tag_cores(&question.measurement, by_core).await {
             self.kept.borrow_mut().keep(question, changes, Answer::TagCores(Rc::new(known)));
         }
@@ -163,13 +168,13 @@ impl FanOut {
         Ok(known)
     }
 
-    /// The shards of a place that overlap a time range. A node that may lack rows leaves its own to others, if there are any who lack
-    /// less.
+    /// Routes the shards that overlap `time`. If this node may be missing writes, it prefers a less stale
+    /// remote replica even for its own shards.
     fn shards(&self, place: &Place, time: TimeRange, owners: &Owners) -> Shards {
         let (data, this, lack) = (self.cores.view().current(), self.this(), self.own_lack());
         let is_better = |node| owners.is_worth_asking(node, Some(lack)) && self.peers.is_there(node);
         let mut shards = Shards::default();
-        // Gone since the statement was checked: there is nothing to read.
+        // The policy was dropped after the statement was checked, so there is nothing to read.
         let Some(policy) = data.retention_policy(&place.database, &place.retention_policy) else {
             return shards;
         };
@@ -196,7 +201,8 @@ impl FanOut {
         self.cores.lag().lack_of(self.this())
     }
 
-    /// Asks the best owners. What was left to others that turn out no better, this node does itself.
+    /// Runs `read` against the best replicas. Falls back to the local replica if the remote ones turn out to
+    /// be no better.
     async fn ask<T>(
         &self,
         place: &Place,
@@ -224,18 +230,19 @@ impl FanOut {
         }
     }
 
-    /// Whether this node has only just started, and what it missed may be here in a moment.
+    /// Returns whether this node has just started and expects to receive its missed writes shortly.
     fn expects_hints(&self) -> bool {
         self.own_lack() == Lag::RETURNING
             && self.cores.runtime().monotonic_ns() < self.started_ns + HINTS_MAX.as_nanos() as u64
     }
 
-    /// What was deleted while this node was away is shown to nobody. `false`: that takes too long.
+    /// Waits until this node has applied the deletes that it missed, so that queries never return deleted
+    /// rows. Returns `false` on timeout.
     async fn deletes_are_done(&self) -> bool {
         self.until(DELETES_MAX, || self.cores.view().current().missed_delete(self.this()).is_none()).await
     }
 
-    /// Whether it is so within this time.
+    /// Polls until `condition` is true. Returns `false` on timeout.
     async fn until(&self, time: Duration, is_so: impl Fn() -> bool) -> bool {
         let runtime = self.cores.runtime();
         let looking = async {
@@ -246,7 +253,8 @@ impl FanOut {
         is_so() || runtime.timeout(time, looking).await.is_some()
     }
 
-    /// Whether this node has lately asked the others, and knows all shards that they did.
+    /// Returns whether this node has recently polled the other nodes and has metadata at least as new as
+    /// theirs.
     fn has_the_news(&self) -> bool {
         let lag = self.cores.lag();
         lag.valid_until_ns.is_none_or(|until_ns| {
@@ -255,19 +263,24 @@ impl FanOut {
         })
     }
 
-    /// Waits for what this node has missed of the catalogue.
+    /// Waits for missed metadata changes and deletes.
     async fn catch_up(&self) -> EngineResult<()> {
-        // A statement waits in vain only once.
+        // A statement does not wait again once it is marked as possibly incomplete.
         let is_current = !self.may_lack_rows() && self.until(NEWS_MAX, || self.has_the_news()).await;
         if !is_current || self.cores.lag().is_cut_off {
             self.may_lack_rows.set(true);
         }
-        let late =
-            || Error::Invalid("rows deleted while this node was away are still being removed".to_owned());
+        let late = || {
+            Error::Invalid(
+                "this node is still applying deletes that it missed while it was down; retry later"
+                    .to_owned(),
+            )
+        };
         self.deletes_are_done().await.then_some(()).ok_or_else(late)
     }
 
-    /// One reply per core of this node; a single one where the answer is kept.
+    /// Runs a schema query on the local cores. Returns one reply per core, or one merged reply if it is
+    /// cacheable.
     async fn catalog_here(
         &self,
         mut by_core: ByCore,
@@ -281,13 +294,13 @@ impl FanOut {
         {
             return Ok(vec![reply.clone()]);
         }
-        // Costs tell how many shards there are, too.
+        // Cost queries are not pruned, because they also count shards.
         if let Some([measurement]) = request.measurements.as_deref()
             && request.what != CatalogKind::Cost
         {
             self.leave_out(&mut by_core, measurement, request.series.as_ref());
         }
-        // Costs are of blocks, and those are chosen by time.
+        // Only cost queries use the time range, because they count the blocks that overlap it.
         let time = if request.what == CatalogKind::Cost { request.time } else { TimeRange::ALL };
         let asked = by_core.into_iter().map(|(core, shards)| {
             let request = CatalogRequest { shards, time, ..request.clone() };
@@ -312,7 +325,7 @@ impl FanOut {
         owners: &Owners,
     ) -> EngineResult<Vec<CatalogReply>> {
         let away = self.peers.catalog(shards.away, request, &self.kept, &self.trust, owners);
-        // The questions are on their way before the own cores begin.
+        // The remote requests are sent before the local cores start.
         let (away, here) = zip(away, self.catalog_here(shards.here, request)).await;
         let mut replies = here?;
         replies.extend(away?);
@@ -328,7 +341,7 @@ impl FanOut {
     ) -> EngineResult<Vec<ScanStream>> {
         let is_long = self.cores.runtime().is_long_query();
         let mut away = pin!(self.peers.scan(away, request, is_long, owners));
-        // As above.
+        // Polls once to send the remote requests before the local cores start.
         let early = poll_once(away.as_mut()).await;
         let mut streams = self.cores.scan(here, false).await?;
         streams.extend(match early {

@@ -1,8 +1,9 @@
-//! What a core keeps of the answers about what exists, by the node that gave them.
+//! A per-core cache of schema query replies, keyed by the node that produced them.
 //!
-//! An answer holds for as long as no core of that node has seen a change of any series, field or tag key: a question about known
-//! measurements then asks no core before it scans, and one about few series asks those that have them alone. Another node is
-//! still asked, for it alone knows of changes, and says so in a few bytes where there were none.
+//! An entry is valid until any core of that node changes a series, field or tag key. A query on cached
+//! measurements can therefore scan without a schema lookup, and a query on few series contacts only the cores
+//! that have them. Entries from a remote node are always revalidated, because only that node knows of its
+//! changes. If nothing has changed, its response is only a few bytes.
 
 use std::rc::Rc;
 
@@ -13,23 +14,23 @@ use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
 
 use super::tag_cores::TagCores;
 
-/// Bytes kept per core, about; when there are more, all is dropped.
+/// The approximate cache capacity per core. The cache is cleared when it would exceed this size.
 const BYTES_MAX: usize = 4 << 20;
 
-/// Bytes of one answer, about.
+/// The approximate size limits for one cached reply and one cached [`TagCoreIndex`].
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 const TAG_CORES_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes of a question with a condition: there may be many of them.
+/// The size limit for a key that includes a series filter. It is small because there can be many such keys.
 const CONDITION_BYTES_MAX: usize = 1 << 10;
 
-/// Bytes a name takes in an answer beyond its text.
+/// The estimated memory overhead per cached name.
 const NAME_BYTES: usize = 32;
 
-/// What was asked about a measurement in some shards.
+/// Identifies a lookup of one measurement in a set of shards.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Question {
-    /// Who is asked.
+    /// The node that serves the lookup.
     pub node: NodeId,
     pub measurement: Vec<u8>,
     pub shards: Vec<ShardId>,
@@ -39,9 +40,9 @@ pub struct Question {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum What {
     Schema,
-    /// At most so many of a core.
+    /// Series keys, with a limit per core.
     Series(u64),
-    /// Of those only the ones that fulfil a condition, given by its bytes.
+    /// Series keys that match a filter, with the limit and the encoded filter.
     SeriesWith(u64, Vec<u8>),
     TagCores,
 }
@@ -52,7 +53,7 @@ pub enum Answer {
     TagCores(Rc<TagCores>),
 }
 
-/// Answers by their questions. One per core.
+/// The schema cache of one core.
 #[derive(Default)]
 pub struct Kept {
     answers: HashMap<Question, KeptAnswer>,
@@ -60,14 +61,15 @@ pub struct Kept {
 }
 
 struct KeptAnswer {
-    /// [`Cores::schema_changes`](crate::cores::Cores::schema_changes) of the node before its cores were asked.
+    /// The node's [`Cores::schema_changes`](crate::cores::Cores::schema_changes) counter, read before the
+    /// lookup.
     changes: u64,
     bytes: usize,
     answer: Answer,
 }
 
 impl Question {
-    /// The question of a request; `None`: its answer is not kept.
+    /// Returns the cache key for a request, or `None` if its reply is not cacheable.
     pub fn of(request: &CatalogRequest, node: NodeId, shards: impl Iterator<Item = ShardId>) -> Option<Self> {
         let Some([measurement]) = request.measurements.as_deref() else { return None };
         let what = match request.what {
@@ -79,7 +81,8 @@ impl Question {
         Some(Self { node, measurement: measurement.clone(), shards: shards.collect(), what })
     }
 
-    /// The same of another node. What it answers about a few series is kept, too: asking it again takes longer than looking.
+    /// Returns the cache key for a request to another node. Filtered series lookups are cacheable too,
+    /// because repeating them remotely costs more than a cache lookup.
     pub fn of_other(
         request: &CatalogRequest,
         node: NodeId,
@@ -100,7 +103,7 @@ impl Question {
 }
 
 impl Answer {
-    /// Bytes in use, about; `None`: too many to keep it.
+    /// Returns the approximate size in bytes, or `None` if the value is too large or not cacheable.
     fn bytes(&self) -> Option<usize> {
         let (bytes, max) = match self {
             Self::Catalog(CatalogReply::Schema(schemas)) => {
@@ -121,18 +124,18 @@ impl Answer {
 }
 
 impl Kept {
-    /// The answer to a question, if it still holds.
+    /// Returns the cached value if it was stored at `schema_version`.
     pub fn get(&self, question: &Question, changes: u64) -> Option<&Answer> {
         let kept = self.answers.get(question).filter(|kept| kept.changes == changes)?;
         Some(&kept.answer)
     }
 
-    /// The last answer to a question, and the number of changes it came with.
+    /// Returns the cached value and its schema version, even if it may be stale.
     pub fn last(&self, question: &Question) -> Option<(u64, Answer)> {
         self.answers.get(question).map(|kept| (kept.changes, kept.answer.clone()))
     }
 
-    /// Keeps an answer unless it is too large; the one before goes.
+    /// Caches a value, replacing any previous one. Does nothing if the value is too large.
     pub fn keep(&mut self, question: Question, changes: u64, answer: Answer) {
         let Some(bytes) = answer.bytes().map(|bytes| bytes + question.bytes()) else { return };
         if self.bytes + bytes > BYTES_MAX {
@@ -167,9 +170,9 @@ mod tests {
         keep(&mut kept, "m", 1_000);
         let bytes = kept.bytes;
         keep(&mut kept, "m", 1_000);
-        assert_eq!((kept.answers.len(), kept.bytes), (1, bytes), "one answer a question");
+        assert_eq!((kept.answers.len(), kept.bytes), (1, bytes), "one entry per key");
         keep(&mut kept, "large", ANSWER_BYTES_MAX);
-        assert_eq!(kept.answers.len(), 1, "a large one is not kept");
+        assert_eq!(kept.answers.len(), 1, "an oversized reply is not cached");
         let many = BYTES_MAX / 100_000 + 2;
         for number in 0..many {
             keep(&mut kept, &format!("m{number}"), 100_000);
@@ -184,10 +187,10 @@ mod tests {
         keep(&mut kept, "m", 1);
         assert!(kept.get(&question("m"), 1).is_some());
         assert!(kept.get(&question("m"), 2).is_none() && kept.get(&question("other"), 1).is_none());
-        let (changes, _) = kept.last(&question("m")).expect("it is known what was said");
+        let (changes, _) = kept.last(&question("m")).expect("the entry is still cached");
         assert_eq!(changes, 1);
         let of_another = Question { node: NodeId(2), ..question("m") };
-        assert!(kept.last(&of_another).is_none(), "each node speaks for itself");
+        assert!(kept.last(&of_another).is_none(), "entries are per node");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Data in memory behind [`DataSource`], for tests: plain maps, read the obvious way, spread over two pretended cores.
+//! A simple in-memory [`DataSource`] for tests. It spreads its series over two simulated cores.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -19,23 +19,23 @@ use crate::query::error::{QueryError, Result};
 
 type Fields = BTreeMap<Vec<u8>, Value>;
 
-/// Rows of every series of every place.
+/// Stores rows by retention policy and series.
 #[derive(Debug, Default)]
 pub struct MemorySource {
     /// Database → (default retention policy, retention policies).
     databases: BTreeMap<String, (String, Vec<String>)>,
     rows: BTreeMap<Place, BTreeMap<Vec<u8>, BTreeMap<i64, Fields>>>,
-    /// What a measurement's reading is said to cost, beside the series and values there are.
+    /// The base cost reported for a scan. Series and value counts are added to it.
     pub files: ScanCost,
-    /// Chunks of scans that are still given; after them the scans wait for ever. `None`: all there are.
+    /// The number of chunks that scans may still return before they block forever. `None` means unlimited.
     pub chunks_left: Rc<Cell<Option<usize>>>,
 }
 
-/// How many streams a scan gives.
+/// The number of streams per scan.
 const CORES: u64 = 2;
-/// Rows of a chunk: few, so that tests cross chunks.
+/// The rows per chunk. It is small so that tests cross chunk boundaries.
 const CHUNK_ROWS: usize = 7;
-/// Field types belong to spans of this length.
+/// The simulated shard group duration. Field types are tracked per group.
 const GROUP_SPAN: i64 = 7 * 86_400_000_000_000;
 
 impl MemorySource {
@@ -110,7 +110,7 @@ impl MemorySource {
     }
 }
 
-/// Chunks made beforehand.
+/// A stream of precomputed chunks.
 pub struct MemoryStream {
     chunks: VecDeque<ScanChunk>,
     left: Rc<Cell<Option<usize>>>,
@@ -172,7 +172,7 @@ impl DataSource for MemorySource {
                 CatalogReply::Measurements(schemas.into_iter().map(|schema| schema.measurement).collect())
             }
             CatalogKind::Schema => CatalogReply::Schema(schemas),
-            // More than the first ones do no harm.
+            // Returning more series than requested is allowed.
             CatalogKind::Series | CatalogKind::FirstSeries { .. } => {
                 let named = |key: &[u8]| {
                     let wanted = request.measurements.as_ref();
@@ -345,10 +345,10 @@ impl MemorySource {
     }
 }
 
-/// Brings rows, each with its time, key and values, to the places of the rows before them in their series.
+/// Reorders rows for lookahead, so that each row takes the position of the previous row in its series.
 fn sent_ahead(rows: &mut Vec<(i64, Vec<u8>, Vec<Option<Value>>)>) {
     let mut last: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
-    // Positions are in order of time, and keys for one time: none comes before all.
+    // Rows are ordered by time, then by key. A series' first row has no predecessor and sorts first.
     let mut placed: Vec<(Option<usize>, usize)> = Vec::new();
     for (at, (_, key, _)) in rows.iter().enumerate() {
         placed.push((last.insert(key.clone(), at), at));

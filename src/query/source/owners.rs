@@ -1,4 +1,5 @@
-//! Which owner of a shard answers a question: of those that lack least, this node itself, or else the fastest.
+//! Selects the replica that serves a read. The least stale replicas are preferred, and among those the local
+//! node, then the fastest.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,27 +11,29 @@ use tidemark_engine::scan::request::ShardRef;
 use crate::cluster::NodeState;
 use crate::cores::Lag;
 
-/// A shard that is asked of another node.
+/// A shard to read from another node.
 #[derive(Debug, Clone)]
 pub struct Away {
     pub shard: ShardRef,
-    /// Those that have all of it, but for this one.
+    /// The other nodes that have a full replica.
     pub owners: Vec<NodeId>,
-    /// How much this node's own copy may lack, if it has one.
+    /// The staleness of the local replica, if there is one.
     pub own_lack: Option<u64>,
-    /// Of its group.
+    /// The time range of the shard group.
     pub time: TimeRange,
 }
 
-/// What one question knows of nodes: at first what this one believes, then what they say. They know better.
+/// One query's view of the replicas. It starts from this node's view of the cluster and is corrected by the
+/// replicas' own responses.
 pub struct Owners {
     lag: Rc<Lag>,
-    /// What they lack at least, in the terms of [`Lag::lack_of`].
+    /// The minimum staleness that each node has reported: 0 if current, 1 if missing recent writes, 2 if
+    /// recovering from downtime.
     lacks: RefCell<BTreeMap<NodeId, u64>>,
-    /// Those that did not answer, and why.
+    /// The nodes that failed to respond, with the reason.
     lost: RefCell<BTreeMap<NodeId, String>>,
     has_learnt: Cell<bool>,
-    /// One has answered that lacks something.
+    /// Whether a stale replica has served part of the query.
     may_lack_rows: Cell<bool>,
 }
 
@@ -44,11 +47,11 @@ impl Owners {
         self.lacks.borrow().get(&node).copied().unwrap_or_else(|| self.lag.lack_of(node))
     }
 
-    /// A node says that it lacks more than was believed.
+    /// Records that a node reported being more stale than expected.
     pub fn note_behind(&self, node: NodeId) {
         let lack = self.lack_of(node);
         if lack == Lag::RETURNING {
-            return self.note_lost(node, "it has not caught up".to_owned());
+            return self.note_lost(node, "replica has not caught up".to_owned());
         }
         self.lacks.borrow_mut().insert(node, lack + 1);
         self.has_learnt.set(true);
@@ -67,17 +70,19 @@ impl Owners {
         self.may_lack_rows.get()
     }
 
-    /// Whether a node has turned out worse since this was last asked; each can do so only a few times.
+    /// Returns whether any node was downgraded since the last call. Each node can be downgraded only a few
+    /// times, which bounds retries.
     pub fn take_learnt(&self) -> bool {
         self.has_learnt.take()
     }
 
-    /// Whether a node is of more use than the own copy, if there is one.
+    /// Returns whether a node has not failed and is less stale than the local replica, if there is one.
     pub fn is_worth_asking(&self, node: NodeId, own_lack: Option<u64>) -> bool {
         !self.lost.borrow().contains_key(&node) && own_lack.is_none_or(|own| self.lack_of(node) < own)
     }
 
-    /// The owner to be asked. Shards are spread among equally fast ones; those that lack something or are silent come last.
+    /// Selects a replica. Shards are spread over equally fast nodes, and stale or unreachable nodes come
+    /// last.
     pub fn choose(&self, away: &Away, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
         let count = away.owners.len() as u64;
         let owners = away.owners.iter().copied().zip(away.shard.shard.0 % count.max(1)..);
@@ -94,7 +99,7 @@ impl Owners {
         first.map(|(node, _)| node)
     }
 
-    /// Why the owners of these shards did not answer.
+    /// Formats the reasons why the replicas of `shards` failed.
     pub fn reasons(&self, shards: &[Away]) -> String {
         let lost = self.lost.borrow();
         let asked = lost.iter().filter(|(node, _)| shards.iter().any(|away| away.owners.contains(node)));

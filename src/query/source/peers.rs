@@ -1,14 +1,15 @@
-//! Asks other nodes for what lies there alone.
+//! Reads shards from other nodes.
 //!
-//! Each shard is asked of one of its [`owners`](super::owners). A node gets one question with all shards that are asked
-//! of it. Where it does not answer, the next owners are asked; once the first rows are here, what is missing fails the
-//! statement. So does a shard that no owner answers for: nobody gets a part of the data for the whole.
+//! Each shard is read from one replica, chosen by [`ReplicaSelector`]. A node receives one request for all
+//! shards assigned to it. If it does not respond, the next replicas are tried. The statement fails if a node
+//! fails after returning rows, or if no replica of a shard responds, so a partial result is never presented
+//! as complete.
 //!
-//! An owner that was away is asked last, and says so itself where the asker does not know. If there is no better one it answers with what it
-//! has, and the statement with a warning.
+//! A replica that was down is tried last, and reports its own staleness if the coordinator is unaware of it.
+//! If there is no better replica, it returns the data that it has and the statement carries a warning.
 //!
-//! What a node last said of a measurement is mostly still so. A statement may go on with that while the node is asked ([`Trust`]):
-//! the question travels with that for the rows.
+//! A cached remote schema is usually still valid. A statement may use it optimistically
+//! ([`SchemaAssumptions`]) while the validation runs concurrently with the scan.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -32,19 +33,20 @@ use crate::cores::{PulledScan, ScanStream};
 use crate::influxql::display::rfc3339;
 use crate::runtime::LocalFuture;
 
-/// Who does not even say that it works is not waited for any longer.
+/// A request fails if the node sends nothing, not even a keepalive, for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 const _: () = assert!(SILENCE_MAX.as_nanos() > 2 * WORKING_EVERY.as_nanos());
 
-/// A node whose shards lie on several cores says how, and is asked for each.
+/// A scan takes two rounds if the shards span several cores: one to learn the grouping, and one with a
+/// request per core.
 const ROUNDS_MAX: usize = 2;
 
-/// What a statement takes for true until nodes have answered.
+/// The cached schemas that a statement assumes to be valid until the remote nodes confirm them.
 #[derive(Default)]
 pub struct Trust {
     is_given: Cell<bool>,
-    /// Whether it is so.
+    /// The validations in flight. Each resolves to whether its assumption was correct.
     open: RefCell<Vec<LocalFuture<bool>>>,
 }
 
@@ -53,14 +55,14 @@ impl Trust {
         self.is_given.set(true);
     }
 
-    /// Whether all that was taken for true is; from now on nothing is.
+    /// Waits for the validations and returns whether all succeeded. Disables further assumptions.
     pub async fn is_confirmed(&self) -> bool {
         self.is_given.set(false);
         let open = self.open.take();
         open.is_empty() || together(open).await.into_iter().all(|is_so| is_so)
     }
 
-    /// Takes something for true. The question whether it is leaves at once, if it can.
+    /// Adds an assumption. Polls its validation once so that the request is sent immediately if possible.
     fn take(&self, mut is_so: LocalFuture<bool>) {
         let is_so = match is_so.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(is_so) => Box::pin(std::future::ready(is_so)),
@@ -70,14 +72,14 @@ impl Trust {
     }
 }
 
-/// Why there is no answer.
+/// The reason that a remote request failed.
 #[derive(Debug)]
 pub enum Unanswered {
-    /// The node did not give one; another owner may.
+    /// The node gave no usable response. Another replica may succeed.
     Lost(String),
-    /// It was away, and has not caught up.
+    /// The node is missing writes and has not caught up.
     Behind,
-    /// No other owner would either.
+    /// The request would fail on any replica.
     Failed(Error),
 }
 
@@ -89,7 +91,7 @@ impl From<CallError> for Unanswered {
 
 impl From<Malformed> for Unanswered {
     fn from(error: Malformed) -> Self {
-        Self::Lost(format!("its answer cannot be read: {}", error.0))
+        Self::Lost(format!("malformed response: {}", error.0))
     }
 }
 
@@ -102,16 +104,17 @@ impl From<Error> for Unanswered {
     }
 }
 
-/// A core's way to ask other nodes: nobody until [`join`](Self::join). Cheap to clone.
+/// A core's client for reading from other nodes. It has no peers until [`join`](Self::join) is called. Clones
+/// are cheap.
 #[derive(Clone, Default)]
 pub struct Peers(Rc<OnceCell<Rc<dyn Nodes>>>);
 
 impl Peers {
     pub fn join(&self, nodes: Rc<dyn Nodes>) {
-        assert!(self.0.set(nodes).is_ok(), "BUG: a node that joined twice");
+        assert!(self.0.set(nodes).is_ok(), "BUG: the node joined the cluster twice");
     }
 
-    /// `None`: there are none.
+    /// Returns the other nodes, or `None` if this node has not joined a cluster.
     pub fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
         self.0.get()
     }
@@ -127,11 +130,11 @@ impl Peers {
     async fn stream(&self, node: NodeId, call: Call, body: Vec<u8>) -> Result<Box<dyn Pieces>, CallError> {
         match self.nodes() {
             Some(nodes) => nodes.stream(node, call, body, SILENCE_MAX).await,
-            None => Err(CallError::NotSent("this node knows no other one".to_owned())),
+            None => Err(CallError::NotSent("this node has not joined a cluster".to_owned())),
         }
     }
 
-    /// Scans shards of other nodes: a stream for each of their cores, whose first chunks are here.
+    /// Scans remote shards. Returns one stream per remote core, after each has delivered its first chunks.
     pub async fn scan(
         &self,
         shards: Vec<Away>,
@@ -144,7 +147,7 @@ impl Peers {
         Ok(self.ask_owners(shards, owners, ask).await?.into_iter().flatten().collect())
     }
 
-    /// What exists in shards of other nodes. What they said before is said again where nothing has changed there.
+    /// Runs a schema query on remote shards. Reuses a node's cached reply if its schema has not changed.
     pub async fn catalog(
         &self,
         shards: Vec<Away>,
@@ -157,13 +160,14 @@ impl Peers {
         Ok(self.ask_owners(shards, owners, ask).await?.into_iter().flatten().collect())
     }
 
-    /// Has a node do something that is answered by "done".
+    /// Sends a command to a node and waits for it to complete.
     pub async fn order(&self, node: NodeId, call: Call, body: Vec<u8>) -> Result<(), Unanswered> {
         let mut pieces = self.stream(node, call, body).await?;
         all_parts(&mut *pieces, 0).await.map(|_| ())
     }
 
-    /// One answer per node, until every shard is answered for.
+    /// Sends a request to each selected node, failing over until every shard is covered. Returns one response
+    /// per successful request.
     async fn ask_owners<T, F>(
         &self,
         mut shards: Vec<Away>,
@@ -206,7 +210,7 @@ impl Peers {
         if without.is_empty() {
             return Ok(by_node);
         }
-        Err(missing(span(&without), &format!("no node that holds it answers ({})", owners.reasons(&without))))
+        Err(missing(span(&without), &format!("no replica is available ({})", owners.reasons(&without))))
     }
 
     async fn scan_of(
@@ -236,10 +240,10 @@ impl Peers {
                 return Ok(streams);
             }
         }
-        Err(Unanswered::Lost("its shards go from core to core".to_owned()))
+        Err(Unanswered::Lost("shards kept moving between cores".to_owned()))
     }
 
-    /// Waits for the first chunks: until they are here another node may be asked.
+    /// Starts a scan and waits for its first chunks. Failover is possible only until they arrive.
     async fn begin_scan(
         &self,
         node: NodeId,
@@ -286,7 +290,7 @@ impl Peers {
         let asked = CatalogQuestion { known: changes, lack_max, request };
         let news = self.clone().catalog_news(node, asked, question, Rc::clone(kept));
         let Some(known) = known else {
-            return news.await?.ok_or_else(|| Unanswered::Lost("it answered what was not asked".to_owned()));
+            return news.await?.ok_or_else(|| Unanswered::Lost("unexpected response type".to_owned()));
         };
         if trust.is_given.get() {
             let taken = known.clone();
@@ -298,7 +302,7 @@ impl Peers {
         Ok(news.await?.unwrap_or_else(|| vec![known]))
     }
 
-    /// `None`: nothing has changed since the answer that is known.
+    /// Fetches and caches a node's schema reply. Returns `None` if the cached reply is still valid.
     async fn catalog_news(
         self,
         node: NodeId,
@@ -316,7 +320,7 @@ impl Peers {
     }
 }
 
-/// From the first of the shards' times to the last.
+/// Returns the time range that covers all `shards`.
 fn span(shards: &[Away]) -> TimeRange {
     let start = shards.iter().map(|away| away.time.start).min().unwrap_or_default();
     TimeRange::new(start, shards.iter().map(|away| away.time.end).max().unwrap_or_default())
@@ -333,7 +337,7 @@ fn missing(time: TimeRange, reason: &str) -> Error {
 async fn next_piece(pieces: &mut dyn Pieces) -> Result<Piece, Unanswered> {
     loop {
         let Some(bytes) = pieces.next().await? else {
-            return Err(Unanswered::Lost("its answer ended early".to_owned()));
+            return Err(Unanswered::Lost("response ended prematurely".to_owned()));
         };
         match whole(&bytes)? {
             Piece::Working => {}
@@ -348,7 +352,7 @@ async fn all_parts(pieces: &mut dyn Pieces, bytes_max: u64) -> Result<Vec<u8>, U
     let mut all = Vec::new();
     loop {
         let Piece::Part { mut bytes, is_last } = next_piece(pieces).await? else {
-            return Err(Unanswered::Lost("it answered what was not asked".to_owned()));
+            return Err(Unanswered::Lost("unexpected response type".to_owned()));
         };
         let wanted = (all.len() + bytes.len()) as u64;
         if wanted > bytes_max {
@@ -366,7 +370,7 @@ async fn all_parts(pieces: &mut dyn Pieces, bytes_max: u64) -> Result<Vec<u8>, U
 
 enum Begun {
     Scan(PeerScan),
-    /// Shards of several cores.
+    /// The shards span several cores and must be requested in these groups.
     Apart(Vec<Vec<ShardRef>>),
 }
 
@@ -375,7 +379,7 @@ struct PeerScan {
     node: NodeId,
     time: TimeRange,
     pieces: Box<dyn Pieces>,
-    /// Without shards.
+    /// The request with an empty shard list, used to validate the chunks.
     request: Rc<ScanRequest>,
     chunks: std::vec::IntoIter<ScanChunk>,
     is_last: bool,
@@ -391,7 +395,7 @@ impl PeerScan {
                 (self.chunks, self.is_last, self.peak_bytes) = (chunks.into_iter(), is_last, peak_bytes);
                 Ok(())
             }
-            _ => Err(Unanswered::Lost("it answered what was not asked".to_owned())),
+            _ => Err(Unanswered::Lost("response does not match the scan request".to_owned())),
         }
     }
 
@@ -409,9 +413,9 @@ impl PeerScan {
             };
             taken.map_err(|error| match error {
                 Unanswered::Failed(error) => error,
-                // What it gave has been made use of: nobody else can go on from there.
+                // Earlier chunks have already been consumed, so another replica cannot take over.
                 Unanswered::Behind => {
-                    missing(self.time, &format!("node {}: it has not caught up", self.node))
+                    missing(self.time, &format!("node {}: replica has not caught up", self.node))
                 }
                 Unanswered::Lost(reason) => missing(self.time, &format!("node {}: {reason}", self.node)),
             })?;

@@ -1,4 +1,4 @@
-//! Bytes of questions to other nodes and of the pieces of their answers: docs/protocol/queries.md.
+//! The request and response messages for remote reads, specified in docs/protocol/queries.md.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,38 +10,40 @@ use tidemark_engine::{Error, coded_struct};
 use crate::cluster::{Answer, CallError};
 use crate::runtime::Runtime;
 
-/// A node that works for an answer says so this often.
+/// The interval between keepalives while a node computes a response.
 pub const WORKING_EVERY: Duration = Duration::from_secs(1);
 
-/// Bytes of an answer about what exists that travel together.
+/// The maximum size of one part of a schema response.
 pub const PART_BYTES: usize = 256 << 10;
 
 /// The body of [`Call::Scan`](crate::cluster::Call::Scan).
 #[derive(Debug, PartialEq)]
 pub struct ScanQuestion {
-    /// Whether the query has worked for long already.
+    /// Whether the query is already classified as long-running.
     pub is_long: bool,
-    /// How much the node may lack ([`Lag::lack_of`](crate::cores::Lag::lack_of)) and still answer: others were asked first.
+    /// The highest staleness at which the node may serve the request: 0 if current, 1 if missing recent
+    /// writes, 2 if recovering from downtime. The coordinator raises it after trying better replicas.
     pub lack_max: u64,
     pub request: ScanRequest,
 }
 
-/// The body of [`Call::Catalog`](crate::cluster::Call::Catalog).
+/// The body of a schema query RPC.
 #[derive(Debug, PartialEq)]
 pub struct CatalogQuestion {
-    /// The number of changes that a former answer to the same question came with.
+    /// The schema version of the coordinator's cached reply to the same query.
     pub known: Option<u64>,
-    /// As of a scan.
+    /// See [`RemoteScanRequest::staleness_max`].
     pub lack_max: u64,
     pub request: CatalogRequest,
 }
 
-/// The parts of an answer to it, put together.
+/// The response to a [`RemoteSchemaRequest`], reassembled from its parts.
 #[derive(Debug, PartialEq)]
 pub struct CatalogAnswer {
-    /// [`Cores::schema_changes`](crate::cores::Cores::schema_changes) of the node before its cores were asked.
+    /// The node's [`Cores::schema_changes`](crate::cores::Cores::schema_changes) counter, read before the
+    /// lookup.
     pub changes: u64,
-    /// One per core. `None`: nothing has changed since the number that is known.
+    /// One reply per core, or `None` if the cached version is still current.
     pub replies: Option<Vec<CatalogReply>>,
 }
 
@@ -49,10 +51,10 @@ coded_struct!(ScanQuestion { is_long, lack_max, request });
 coded_struct!(CatalogQuestion { known, lack_max, request });
 coded_struct!(CatalogAnswer { changes, replies });
 
-/// A piece of an answer.
+/// One message in a response stream.
 #[derive(Debug, PartialEq)]
 pub enum Piece {
-    /// There is nothing to be sent yet.
+    /// The node is still working and has nothing to send yet.
     Working,
     /// The next chunks of a scan.
     Chunks {
@@ -60,16 +62,16 @@ pub enum Piece {
         is_last: bool,
         peak_bytes: u64,
     },
-    /// Instead of chunks: these shards lie on several cores. Each list is a question of its own, so that nobody has to merge
-    /// what is merged again.
+    /// Sent instead of chunks if the shards span several cores. The coordinator requests each group
+    /// separately, which avoids merging on both nodes.
     Apart(Vec<Vec<ShardRef>>),
-    /// Bytes of a [`CatalogAnswer`].
+    /// A fragment of an encoded [`RemoteSchemaResponse`].
     Part {
         bytes: Vec<u8>,
         is_last: bool,
     },
     Failed(Error),
-    /// The node was away and lacks rows: others are to be asked first.
+    /// The node is missing writes, so the coordinator should try other replicas first.
     Behind,
 }
 
@@ -114,17 +116,17 @@ impl Coded for Piece {
             }
             4 => Self::Failed(Coded::take(bytes)?),
             5 => Self::Behind,
-            _ => return Err(Malformed("piece of an answer")),
+            _ => return Err(Malformed("read response message")),
         })
     }
 }
 
-/// An error: whoever asked is gone.
+/// Sends one message. Fails if the caller has disconnected.
 pub async fn send(answer: &mut dyn Answer, piece: &Piece) -> Result<(), CallError> {
     answer.send(bytes_of(piece)).await
 }
 
-/// Works for an answer, and tells who waits for it that it goes on.
+/// Runs `work` while sending keepalives to the caller.
 pub async fn while_working<T>(
     runtime: &Runtime,
     work: impl Future<Output = T>,

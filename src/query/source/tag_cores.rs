@@ -1,7 +1,7 @@
-//! Which cores have series with a tag's value: a question about few series asks those cores alone.
+//! Maps tag values to the cores that have them, so that a query on few series contacts only those cores.
 //!
-//! A core that is asked and finds nothing still costs a short question two wake-ups, as much as its own work. What is known
-//! here may name a core too many, never one too few.
+//! Contacting a core that has no matching series costs two wakeups, which is as much as a short query's own
+//! work. The index may return extra cores but never omits one.
 
 use std::hash::BuildHasher;
 
@@ -10,19 +10,19 @@ use tidemark_engine::model::series_key;
 use tidemark_engine::pace::Pace;
 use tidemark_engine::scan::request::TagFilter;
 
-/// Most series of a core that are looked at.
+/// The maximum number of series indexed per core.
 pub const SERIES_MAX: usize = 4096;
 
-/// Tags that are kept of all cores together.
+/// The maximum number of tag values indexed across all cores.
 const TAGS_MAX: usize = 40_000;
 
-/// Parts of a condition that are looked at; one with more is a question to all cores.
+/// The maximum number of filter terms evaluated. Further terms are assumed to match all cores.
 const PARTS_MAX: u32 = 1_000;
 
-/// Nanoseconds, about, that a tag takes to be noted.
+/// The approximate cost of indexing one tag, in nanoseconds.
 const NOTED_NS: u64 = 100;
 
-/// A set of cores, one bit each; cores 64 apart share theirs.
+/// A bit set of cores. Cores that are equal modulo 64 share a bit.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct CoreSet(u64);
 
@@ -34,24 +34,25 @@ impl CoreSet {
         self.0 |= 1 << (core % 64);
     }
 
-    /// Whether the core may be one of them.
+    /// Returns whether the set may contain `core`.
     pub fn has(self, core: usize) -> bool {
         self.0 & (1 << (core % 64)) != 0
     }
 }
 
-/// Of a measurement, in some shards.
+/// The tag-to-core index for one measurement in a set of shards.
 #[derive(Debug, Default)]
 pub struct TagCores {
-    /// By the hash of a tag's name and value; two tags with the same hash share an entry.
+    /// Keyed by the hash of a tag key and value. Colliding tags share an entry.
     cores: HashMap<u64, CoreSet>,
     hasher: DefaultHashBuilder,
-    /// Those with too many series, or tags, to look at.
+    /// The cores with too many series or tags to index.
     unknown: CoreSet,
 }
 
 impl TagCores {
-    /// Notes the series of a core, given by at least the first `SERIES_MAX + 1` of their keys.
+    /// Indexes the series of a core. `keys` must hold all of its series keys, or more than `SERIES_MAX` of
+    /// them.
     pub async fn note(&mut self, core: usize, keys: &[Vec<u8>], pace: &Pace) {
         for key in keys {
             if keys.len() > SERIES_MAX || self.cores.len() > TAGS_MAX {
@@ -72,18 +73,18 @@ impl TagCores {
         self.hasher.hash_one((name, value))
     }
 
-    /// Bytes in use, about.
+    /// Returns the approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.cores.capacity() * 2 * size_of::<u64>()
     }
 
-    /// The cores that may have series that fulfil the condition.
+    /// Returns the cores that may have series matching `filter`.
     pub fn of(&self, filter: &TagFilter) -> CoreSet {
         let found = self.find(filter, &mut PARTS_MAX.clone());
         CoreSet(found.0 | self.unknown.0)
     }
 
-    /// Whether a condition can be told by tags' values at all.
+    /// Returns whether the index could exclude any core for `filter`.
     pub fn can_tell(filter: &TagFilter) -> bool {
         Self::default().of(filter) != CoreSet::ALL
     }
@@ -92,7 +93,7 @@ impl TagCores {
         let Some(left) = parts_left.checked_sub(1) else { return CoreSet::ALL };
         *parts_left = left;
         match filter {
-            // The empty value is that of series without the tag.
+            // An empty value matches series without the tag, which are not indexed.
             TagFilter::Equal { name, value } if !value.is_empty() => {
                 self.cores.get(&self.hash(name, value)).copied().unwrap_or(CoreSet::NONE)
             }

@@ -1,7 +1,7 @@
-//! Answers other nodes' questions about the shards that lie here.
+//! Serves scans and schema queries from other nodes.
 //!
-//! The cores are asked as for a query of this node, those left out that are known to have nothing. The asker hears every second
-//! that there is work done for it; when it is gone, all of it ends.
+//! Requests are distributed to the cores and pruned like local queries. The coordinator receives a keepalive
+//! every second. If it disconnects, the work is canceled.
 
 use tidemark_engine::model::coded::{Coded, bytes_of, whole};
 use tidemark_engine::scan::request::ShardRef;
@@ -17,7 +17,7 @@ use crate::query::source::pieces::{
 type Sent = Result<(), CallError>;
 
 impl FanOut {
-    /// Answers a call about data. An error: whoever asked is gone.
+    /// Handles a scan or schema RPC. Fails only if the caller has disconnected.
     pub async fn serve(&self, call: Call, body: &[u8], answer: &mut dyn Answer) -> Sent {
         match call {
             Call::Scan => match read(body, answer) {
@@ -58,7 +58,7 @@ impl FanOut {
         let begun =
             while_working(self.cores.runtime(), self.cores.scan(vec![(core, request)], true), answer).await?;
         let mut stream = match begun {
-            // One core, one stream.
+            // A scan on one core has exactly one stream.
             Ok(mut streams) => streams.remove(0),
             Err(error) => return send(answer, &Piece::Failed(error)).await,
         };
@@ -70,7 +70,7 @@ impl FanOut {
             let is_last = piece.is_last;
             let piece = Piece::Chunks { chunks: piece.chunks, is_last, peak_bytes: piece.peak_bytes };
             if is_last {
-                // Whoever has the last chunk finds the memory of the scan free.
+                // Frees the scan's memory before the coordinator receives the last chunk.
                 drop(stream);
                 return send(answer, &piece).await;
             }
@@ -104,15 +104,16 @@ impl FanOut {
 
     async fn may_answer(&self, lack_max: u64) -> bool {
         if lack_max == Lag::RETURNING {
-            // There is nobody better.
+            // The coordinator has no better replica.
             self.until(HINTS_MAX, || !self.expects_hints()).await;
         }
-        // With an old catalogue it may not know of a delete.
+        // With stale metadata, this node could be unaware of a delete.
         let is_current = lack_max > 0 || self.until(NEWS_MAX, || self.has_the_news()).await;
         is_current && self.own_lack() <= lack_max && self.deletes_are_done().await
     }
 
-    /// Shards by the cores that have them; what was dropped is nowhere. An error: one has gone to another node, which is to be asked.
+    /// Groups shards by local core and skips dropped shards. Fails if a shard has moved to another node, so
+    /// that the coordinator tries another replica.
     fn here(&self, shards: &[ShardRef]) -> EngineResult<ByCore> {
         let placements = self.placements();
         let mut by_core = ByCore::new();
@@ -133,7 +134,7 @@ impl FanOut {
     }
 }
 
-/// The body, unless another release has written it in a way that is not known here.
+/// Decodes a request body. Responds with "unsupported" if another release encoded it in an unknown format.
 fn read<T: Coded>(body: &[u8], answer: &mut dyn Answer) -> Option<T> {
     whole(body).inspect_err(|_| answer.unsupported()).ok()
 }
