@@ -1,4 +1,4 @@
-//! The one error of this crate.
+//! The crate's error type.
 
 use std::fmt;
 use std::io;
@@ -8,17 +8,17 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// Why a connection or a body ended early.
 #[derive(Debug)]
 pub enum Error {
-    /// The peer or the kernel ended the connection.
+    /// The peer or the kernel closed the connection.
     Io(io::Error),
-    /// What came is not what is spoken there, or the answer could not be written.
+    /// The peer violated the protocol, or the response could not be written.
     Protocol(String),
-    /// The peer was silent for longer than its phase allows.
+    /// The peer was inactive for too long. The string names the phase.
     Timeout(&'static str),
-    /// A body has more bytes than it may have, compressed or decompressed.
+    /// A body exceeds the size limit, before or after decompression.
     TooLarge { bytes_max: u64 },
     /// The pool of request bodies is full; the peer may try again.
     PoolFull { wanted: u64, limit: u64 },
-    /// A compressed body does not decompress; the text is the one Go's gzip reader gives.
+    /// A body failed to decompress. The message matches that of Go's gzip reader.
     Gzip(&'static str),
 }
 
@@ -30,6 +30,7 @@ impl fmt::Display for Error {
             Self::Timeout(phase) => write!(f, "timed out: {phase}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
             Self::PoolFull { wanted, limit } => {
+                // The client library parses this message.
                 write!(f, "no room for {wanted} bytes of a request body; the pool has {limit}")
             }
             Self::Gzip(what) => f.write_str(what),

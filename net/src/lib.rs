@@ -1,10 +1,11 @@
-//! Bytes on sockets.
+//! Networking for Tidemark.
 //!
-//! In reading order: [`socket`] (DOOR 2: streams and listeners, with a simulated side), [`pool`] (the bytes of request
-//! bodies a core may hold), [`http1`] (HTTP/1.1 connections over any stream), [`mux`] (many calls over one connection between
-//! nodes, without I/O), [`rpc`] (the same over any stream).
+//! In reading order: [`socket`] (stream and listener traits, with production and simulated implementations),
+//! [`pool`] (per-core memory for request bodies), [`http1`] (HTTP/1.1 over any stream), [`mux`] (the I/O-free
+//! state machine that multiplexes RPCs over one connection) and [`rpc`] (which drives it over any stream).
 //!
-//! What this crate does not know: points, series, shards, tasks and clocks. Whoever calls gives `now` and spawns.
+//! This crate knows nothing about points, series, shards, tasks or clocks. The caller supplies the time and
+//! spawns tasks.
 
 pub mod error;
 pub mod http1;

@@ -1,7 +1,7 @@
-//! The bytes of request bodies one core may hold at a time.
+//! Limits the memory that one core uses for request bodies.
 //!
-//! A body reserves before it is read. One that holds nothing may wait its turn, first come first served; one that
-//! already holds bytes never waits, or two half-read bodies could wait for each other for ever: it is refused.
+//! Memory is reserved before a body is read. A first reservation may wait, in FIFO order. Growing a
+//! reservation fails instead of waiting, because two half-read bodies could otherwise deadlock.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ struct Inner {
     limit: u64,
     used: Cell<u64>,
     next_ticket: Cell<u64>,
-    /// Who waits, in order: ticket and waker.
+    /// Tickets and wakers of the waiters, in FIFO order.
     waiting: RefCell<VecDeque<(u64, Waker)>>,
 }
 
@@ -41,20 +41,20 @@ impl Pool {
         self.0.used.get()
     }
 
-    /// An empty reservation, to be grown.
+    /// Returns an empty reservation that can be grown.
     pub fn empty(&self) -> Reservation {
         Reservation { pool: self.clone(), bytes: 0 }
     }
 
-    /// Takes `bytes` at once. Fails as [`Reservation::grow`] does.
+    /// Reserves `bytes` without waiting. Fails as [`Reservation::grow`] does.
     pub fn try_reserve(&self, bytes: u64) -> Result<Reservation> {
         let mut reservation = self.empty();
         reservation.grow(bytes)?;
         Ok(reservation)
     }
 
-    /// Takes `bytes`, waiting until they are there. Drop the future to stop waiting. More than the whole pool is
-    /// refused at once.
+    /// Reserves `bytes`, waiting until they are available. Drop the future to stop waiting. Fails immediately
+    /// if `bytes` exceeds the pool's size.
     pub async fn reserve(&self, bytes: u64) -> Result<Reservation> {
         if bytes > self.0.limit {
             return Err(Error::TooLarge { bytes_max: self.0.limit });
@@ -95,7 +95,7 @@ impl Pool {
     }
 }
 
-/// A place in the queue; given up when the waiting future is dropped or done.
+/// A position in the wait queue, released when the waiting future completes or is dropped.
 struct Ticket<'a> {
     pool: &'a Pool,
     number: u64,
@@ -108,7 +108,7 @@ impl Drop for Ticket<'_> {
     }
 }
 
-/// Bytes taken from a pool, given back when dropped.
+/// Bytes reserved from a pool, released on drop.
 pub struct Reservation {
     pool: Pool,
     bytes: u64,

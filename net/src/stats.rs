@@ -1,6 +1,6 @@
-//! Plain counters of one core's connections; read by copying.
+//! Connection statistics of one core.
 
-/// Counts since the start, except where a gauge is named.
+/// Counters since startup, except for the gauge `connections_open`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
     pub connections_accepted: u64,

@@ -1,7 +1,7 @@
-//! Addresses as people type them and libraries send them: `"`, `<`, `>` and letters beyond ASCII that are not
-//! percent-encoded, and `#`, which cuts nothing off on this side. InfluxDB takes them, hyper does not.
+//! Accepts URLs that InfluxDB accepts but hyper rejects: those with unescaped `"`, `<`, `>`, `#` or non-ASCII
+//! bytes. A `#` does not start a fragment.
 //!
-//! They are encoded on their way to hyper, in the first line of a request only.
+//! These bytes are percent-encoded before hyper sees them. Only the request line is changed.
 //!
 //! hyper also limits a URL to 64 KiB, and InfluxDB does not. The rest of a longer query string bypasses hyper
 //! as an [`Overflow`], and [`query`] returns the whole of it.
@@ -55,12 +55,12 @@ impl Overflow {
     }
 }
 
-/// What is known of the request line that comes in.
+/// Parser state for the incoming request line.
 #[derive(Default)]
 pub(super) struct RequestLine {
     /// The part that the next byte belongs to. `None` between request lines.
     part: Option<Part>,
-    /// Bytes of this line that hyper got.
+    /// Bytes of this line passed to hyper so far.
     passed: usize,
     /// After an error, the rest of the query string is discarded.
     overflow: Option<Result<Overflow>>,
@@ -75,8 +75,9 @@ enum Part {
 }
 
 impl RequestLine {
-    /// Looks at the next bytes, which may be the first of a request. Returns what hyper should read instead,
-    /// if that differs; it may be nothing. An overflow is reserved from `pool`.
+    /// Scans the next bytes, which may start a request if `may_begin` is set. Returns replacement bytes
+    /// (possibly empty) for hyper, or `None` to pass the input unchanged. An overflow is reserved from
+    /// `pool`.
     pub fn encoded(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
         if self.part.is_none() {
             if !may_begin || !begins_request(bytes) {
@@ -126,8 +127,8 @@ impl RequestLine {
     }
 }
 
-/// Whether these are a method and the beginning of an address, as far as they go. Whoever sends requests without waiting for
-/// their answers may have the middle of a head begin here.
+/// Returns whether `bytes` could start with a method and a URL. With pipelining, a read may instead start in
+/// the middle of a request head.
 fn begins_request(bytes: &[u8]) -> bool {
     const METHOD_BYTES_MAX: usize = 8;
     let method = bytes.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
@@ -151,7 +152,7 @@ fn put_encoded(out: &mut Vec<u8>, byte: u8) {
 mod tests {
     use super::*;
 
-    /// The bytes of some reads as hyper gets them.
+    /// Checks the bytes that hyper receives for a sequence of reads.
     fn check(reads: &[&str], want: &str) {
         let mut line = RequestLine::default();
         let mut got = Vec::new();

@@ -1,4 +1,4 @@
-//! An answer's body: nothing, a whole, or chunks made while they are sent.
+//! Response bodies: empty, fully buffered or streamed.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -15,15 +15,15 @@ use hyper::body::{Body, Frame, SizeHint};
 use super::Active;
 use super::hangup::Withholding;
 
-/// Whole answers above this are compressed piece by piece while they are sent.
+/// Buffered responses larger than this are compressed incrementally as they are sent.
 const GZIP_STEP_BYTES: usize = 64 << 10;
 
 pub(super) type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>>>>;
 
-/// The body of an answer.
+/// The body of a response.
 pub struct Answer {
     kind: Kind,
-    /// Ends the request when the answer is gone.
+    /// Marks the request as finished when the body is dropped.
     active: Option<Active>,
 }
 
@@ -32,7 +32,7 @@ enum Kind {
     Chunks(Chunks),
 }
 
-/// Bytes of a whole answer; `None` for one made of chunks.
+/// Returns the length of a buffered body, or `None` for a streamed one.
 pub fn answer_length(answer: &Answer) -> Option<u64> {
     match &answer.kind {
         Kind::Whole(bytes) => Some(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
@@ -40,21 +40,21 @@ pub fn answer_length(answer: &Answer) -> Option<u64> {
     }
 }
 
-/// The other end of [`Answer::channel`]. A failed send says that nobody listens any more.
+/// The sending half of [`ResponseBody::channel`].
 pub struct ChunkSender(flume::Sender<io::Result<Bytes>>);
 
 impl ChunkSender {
-    /// Waits while the peer is slow. `false`: the connection is gone.
+    /// Sends a chunk, waiting if the peer is slow. Returns `false` if the connection is closed.
     pub async fn send(&self, chunk: Bytes) -> bool {
         self.0.send_async(Ok(chunk)).await.is_ok()
     }
 
-    /// Breaks the answer off: the connection is cut, so that the peer cannot take it for whole.
+    /// Aborts the response by closing the connection, so that the peer cannot mistake it for complete.
     pub async fn fail(&self, why: &str) {
         let _ = self.0.send_async(Err(io::Error::other(why.to_owned()))).await;
     }
 
-    /// Whether the connection is gone.
+    /// Returns whether the connection is closed.
     pub fn is_closed(&self) -> bool {
         self.0.is_disconnected()
     }
@@ -70,12 +70,12 @@ impl Answer {
         Self { kind: Kind::Whole((!bytes.is_empty()).then_some(bytes)), active: None }
     }
 
-    /// Chunks as they are made; an error cuts the connection.
+    /// Creates a streamed body. An error from the stream closes the connection.
     pub fn chunks(chunks: impl Stream<Item = io::Result<Bytes>> + 'static) -> Self {
         Self { kind: Kind::Chunks(Box::pin(chunks)), active: None }
     }
 
-    /// A sender and the answer that passes its chunks on; at most two wait for the peer.
+    /// Creates a streamed body and the sender that feeds it. At most two chunks are buffered.
     pub fn channel() -> (ChunkSender, Self) {
         let (sender, receiver) = flume::bounded(2);
         (ChunkSender(sender), Self::chunks(receiver.into_stream()))
@@ -85,7 +85,7 @@ impl Answer {
         matches!(self.kind, Kind::Whole(None))
     }
 
-    /// The same answer compressed; an empty one stays empty.
+    /// Compresses the body with gzip. An empty body stays empty.
     pub fn gzip(self) -> Self {
         let kind = match self.kind {
             Kind::Whole(None) => Kind::Whole(None),
@@ -146,7 +146,7 @@ impl Body for Answer {
     }
 }
 
-/// Compresses chunks on their way. With `flushes` the peer can read each chunk when it arrives.
+/// Compresses a stream of chunks. If `flushes` is set, the peer can decode each chunk on arrival.
 struct Gzip {
     chunks: Chunks,
     encoder: Option<GzEncoder<Vec<u8>>>,

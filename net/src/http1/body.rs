@@ -1,7 +1,7 @@
-//! A request's body, whole or in the pieces it comes in, whose bytes are reserved before they are read.
+//! Request bodies, buffered or streamed. Memory is reserved before it is filled.
 //!
-//! The length is known (no compression, Content-Length): the caller reserves it all. Else the reservation grows by steps of
-//! 1 MiB. Limits count decompressed bytes too.
+//! If the length is known (Content-Length without compression), the caller reserves all of it up front.
+//! Otherwise the reservation grows in steps of 1 MiB. Limits also apply to the decompressed size.
 
 use std::future::poll_fn;
 use std::io::{self, Write};
@@ -28,7 +28,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// Anything but gzip is taken as it is, as InfluxDB does.
+    /// Reads `Content-Encoding`. As in InfluxDB, anything other than gzip is treated as uncompressed.
     pub fn of(headers: &HeaderMap) -> Self {
         match headers.get(CONTENT_ENCODING) {
             Some(value) if value.as_bytes().eq_ignore_ascii_case(b"gzip") => Self::Gzip,
@@ -37,13 +37,13 @@ impl Encoding {
     }
 }
 
-/// The Content-Length header, if there is a good one.
+/// Returns the Content-Length header, if it is present and valid.
 pub fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Whether a request that may have a body does not say where it ends: one of HTTP/1.0, to which the end of the connection would
-/// tell it. Its body is never seen.
+/// Returns whether this is an HTTP/1.0 request without a declared body length. Its body would end with the
+/// connection, and is never read.
 pub fn lacks_length(parts: &http::request::Parts) -> bool {
     parts.version < http::Version::HTTP_11
         && !parts.headers.contains_key(CONTENT_LENGTH)
@@ -52,18 +52,19 @@ pub fn lacks_length(parts: &http::request::Parts) -> bool {
 
 /// A body that has not been read.
 pub struct RequestBody {
-    /// `None` once it was read to its end.
+    /// `None` once the body has been read to its end.
     incoming: Option<Incoming>,
     connection: Rc<Connection>,
 }
 
-/// What a handler has not read of a body: nobody needs it, but the next request stands behind it.
+/// The part of a body that the handler did not read. It must be discarded to reach the next request.
 pub(super) struct Rest {
     incoming: Incoming,
 }
 
 impl Rest {
-    /// Reads it and forgets it. Whether that was all: not more than [`BODY_REST_BYTES_MAX`], and nobody waited for an answer first.
+    /// Discards the body and returns whether its end was reached. Stops if more than [`BODY_DRAIN_BYTES_MAX`]
+    /// remain, or if the client stalls, possibly to wait for the response.
     pub async fn skip(mut self, connection: &Connection) -> bool {
         if self.incoming.size_hint().lower() > BODY_REST_BYTES_MAX {
             return false;
@@ -96,7 +97,7 @@ impl Drop for RequestBody {
     }
 }
 
-/// A whole body; its bytes go back to the pool when it is dropped.
+/// A buffered body. Dropping it returns its memory to the pool.
 pub struct Body {
     bytes: Vec<u8>,
     reservation: Reservation,
@@ -111,7 +112,7 @@ impl Deref for Body {
 }
 
 impl Body {
-    /// Bytes reserved for it.
+    /// Returns the number of bytes reserved for the body.
     pub fn reserved(&self) -> u64 {
         self.reservation.bytes()
     }
@@ -127,12 +128,13 @@ impl RequestBody {
         Cancellation::new(&self.connection)
     }
 
-    /// Whether there is nothing to read.
+    /// Returns whether there is nothing to read.
     pub fn is_empty(&self) -> bool {
         self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
-    /// What to reserve before [`collect`](Self::collect): all of a body of known length, else one step.
+    /// Returns the bytes to reserve before [`collect`](Self::collect): the full length if known, or else one
+    /// step.
     pub fn first_reservation(headers: &HeaderMap, bytes_max: u64) -> Result<u64> {
         let length = content_length(headers);
         if let Some(length) = length
@@ -146,13 +148,13 @@ impl RequestBody {
         })
     }
 
-    /// To read the body as it is, piece by piece. `reservation` is what was reserved for it so far.
+    /// Streams the body without decompressing it. `reservation` holds the memory reserved so far.
     pub fn pieces(self, bytes_max: u64, reservation: Reservation) -> Pieces {
         self.connection.is_reading_body.set(true);
         Pieces { body: self, allowance: Allowance { bytes: 0, bytes_max, reservation } }
     }
 
-    /// Reads the body to its end. `reservation` is what was reserved for it so far.
+    /// Reads the body to its end. `reservation` holds the memory reserved so far.
     pub async fn collect(
         mut self,
         encoding: Encoding,
@@ -171,7 +173,7 @@ impl RequestBody {
                     Ok(_) => inflate.try_finish().map_err(|error| gzip_error(inflate.get_mut(), error)),
                     Err(error) => Err(error),
                 };
-                // What is in the buffer is whole only if all went well.
+                // The buffer is complete only if `finished` is `Ok`.
                 buffer = std::mem::replace(inflate.get_mut(), Buffer::spent());
                 finished
             }
@@ -187,7 +189,7 @@ impl RequestBody {
             match poll_fn(|cx| Pin::new(&mut *incoming).poll_frame(cx)).await {
                 None => self.incoming = None,
                 Some(Err(error)) => return Err(Error::Protocol(error.to_string())),
-                // Trailers are of no use here.
+                // Trailers are ignored.
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         return Ok(Some(data));
@@ -205,14 +207,14 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Whether there was no byte at all.
+    /// Decompresses the body into the decoder's buffer. Returns whether the body was empty.
     async fn inflate_into(&mut self, inflate: &mut MultiGzDecoder<Buffer>) -> Result<bool> {
         let mut is_empty = true;
         while let Some(data) = self.frame().await? {
             for piece in data.chunks(INFLATE_STEP_BYTES) {
                 is_empty = false;
                 inflate.write_all(piece).map_err(|error| gzip_error(inflate.get_mut(), error))?;
-                // Inflating is work: let other tasks of the core have their turn.
+                // Decompression is CPU-bound, so yield to the core's other tasks.
                 futures_lite::future::yield_now().await;
             }
         }
@@ -220,7 +222,7 @@ impl RequestBody {
     }
 }
 
-/// The refusal of the buffer if it was that, else the text Go's reader gives.
+/// Returns the buffer's own error if it caused the failure, or else the message of Go's gzip reader.
 fn gzip_error(buffer: &mut Buffer, error: io::Error) -> Error {
     match buffer.refusal.take() {
         Some(refusal) => refusal,
@@ -229,14 +231,14 @@ fn gzip_error(buffer: &mut Buffer, error: io::Error) -> Error {
     }
 }
 
-/// A body that is read piece by piece; its bytes go back to the pool when it is dropped.
+/// A streamed request body. Dropping it returns its memory to the pool.
 pub struct Pieces {
     body: RequestBody,
     allowance: Allowance,
 }
 
 impl Pieces {
-    /// The bytes that came next; `None` at the end of the body.
+    /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>> {
         let next = match self.body.frame().await {
             Ok(Some(piece)) => self.allowance.take(piece.len()).map(|()| Some(piece)),
@@ -248,13 +250,13 @@ impl Pieces {
         next
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes read so far.
     pub fn bytes(&self) -> u64 {
         self.allowance.bytes
     }
 }
 
-/// Bytes of a body that have come, and how many may.
+/// Tracks the size of a body against its limit and its reservation.
 struct Allowance {
     bytes: u64,
     bytes_max: u64,
@@ -262,7 +264,7 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Counts bytes that came, and reserves more when it must.
+    /// Accounts for `count` more bytes, growing the reservation if needed.
     fn take(&mut self, count: usize) -> Result<()> {
         let wanted = self.bytes + count as u64;
         if wanted > self.bytes_max {
@@ -280,10 +282,10 @@ impl Allowance {
     }
 }
 
-/// Grows only by what was reserved.
+/// A buffer that grows only into reserved memory.
 struct Buffer {
     bytes: Vec<u8>,
-    /// `None` once its bytes are taken.
+    /// `None` in a placeholder buffer.
     allowance: Option<Allowance>,
     refusal: Option<Error>,
 }
@@ -321,7 +323,7 @@ impl Write for Buffer {
             Ok(()) => Ok(data.len()),
             Err(refusal) => {
                 self.refusal = Some(refusal);
-                Err(io::Error::other("refused"))
+                Err(io::Error::other("body buffer limit reached"))
             }
         }
     }

@@ -1,6 +1,6 @@
-//! One connection to a server, one request at a time: what a node needs to pass points on.
+//! A minimal HTTP client for forwarding points: one connection, one request at a time.
 //!
-//! No redirects, no pools, no retries: those are the caller's decisions, as are its deadlines.
+//! Redirects, pooling, retries and timeouts are left to the caller.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -15,10 +15,10 @@ use hyper::client::conn::http1::{Connection, SendRequest, handshake};
 use super::io::HyperIo;
 use crate::socket::BoxStream;
 
-/// Bytes of an answer that are read; a longer one is an error.
+/// Maximum size of a response body. A longer one is an error.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// A connection that can be asked.
+/// A client connection.
 pub struct Client {
     sender: SendRequest<Full<Bytes>>,
     connection: Pin<Box<Connection<HyperIo<BoxStream>, Full<Bytes>>>>,
@@ -30,8 +30,8 @@ impl Client {
         Ok(Self { sender, connection: Box::pin(connection) })
     }
 
-    /// Sends a request and reads the answer. After an error, or when it is dropped before its end, the connection is
-    /// of no use any more.
+    /// Sends a request and reads the response. The connection is unusable after an error or if the future is
+    /// dropped early.
     pub async fn ask(&mut self, request: Request<Full<Bytes>>) -> io::Result<(StatusCode, Bytes)> {
         let Self { sender, connection } = self;
         let exchange = async {
@@ -42,7 +42,7 @@ impl Client {
         };
         let mut exchange = pin!(exchange);
         let mut is_open = true;
-        // The connection moves only while it is polled, and nobody else does it.
+        // No background task drives the connection, so poll it here.
         poll_fn(|cx| {
             if is_open && connection.as_mut().poll(cx).is_ready() {
                 is_open = false;

@@ -1,18 +1,4 @@
-//! What happens to a request when its client hangs up.
-//!
-//! A complete request runs to its end, whatever becomes of the connection, unless its handler opts in through
-//! [`Cancellation::allow`]. Only that request is then cancelled: requests pipelined behind it still run.
-//!
-//! The end of the input does not prove that the client has left, because `nc -N` and `socat` half-close the
-//! socket and wait for the response. Only output tells the two apart: a closed socket answers it with a
-//! reset. So the server sends a byte as a probe, which must not change the response:
-//!
-//! - before the response, the next byte of `HTTP/1.`, which is left out of the response later;
-//! - between two chunks, a leading zero of the next chunk's size;
-//! - within an HTTP/1.0 body, the last byte so far, which [`Withholding`] has kept back.
-//!
-//! A client may half-close first and leave later, so the first two are repeated at growing intervals. After the
-//! last probe, only the response's next output reveals that the client has left.
+//! Handling of clients that disconnect during a request.
 
 use std::cell::Cell;
 use std::io;
@@ -29,7 +15,8 @@ use crate::limits::PROBE_AFTER;
 
 /// The start of every status line.
 pub(super) const STATUS_PREFIX: &[u8] = b"HTTP/1.";
-/// Most probes in a row. Go's client accepts 16 digits in a chunk size, of which the size itself takes up to 8.
+/// Most probes in a row. Go's client accepts 16 digits in a chunk size, of which the size itself takes up to
+/// 8.
 const PROBES_MAX: usize = STATUS_PREFIX.len();
 /// The time between the first two probes. It doubles, so together they cover a minute.
 const PROBE_INTERVAL_MS: u64 = 1_000;
@@ -58,7 +45,7 @@ impl Cancellation {
     }
 }
 
-/// What one connection knows about its client's presence.
+/// Per-connection state for detecting a client disconnect.
 #[derive(Default)]
 pub(super) struct Hangup {
     /// The number of the current request, or of the next one.
@@ -73,7 +60,7 @@ pub(super) struct Hangup {
     is_gone: Cell<bool>,
 }
 
-/// How far the current response is, which decides the probe.
+/// Progress of the current response, which determines the kind of probe.
 #[derive(Clone, Copy, Default)]
 enum Output {
     #[default]
@@ -91,7 +78,7 @@ struct Watch {
     input: Input,
 }
 
-/// What reading has revealed since the request became cancellable.
+/// State of the input since the request became cancellable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Input {
     Unknown,
@@ -104,7 +91,7 @@ enum Input {
     },
 }
 
-/// What the connection does next to find out whether its client is gone.
+/// The next step in detecting whether the client has disconnected.
 pub(super) enum Step {
     Wait,
     Read,
@@ -202,8 +189,8 @@ impl Hangup {
     }
 }
 
-/// A streamed HTTP/1.0 body. It has no framing that could carry a probe, so its last byte is kept back until more
-/// follows or the client's input ends.
+/// A streamed HTTP/1.0 body. It has no framing that could carry a probe, so its last byte is kept back until
+/// more follows or the client's input ends.
 pub(super) struct Withholding {
     chunks: Fuse<Chunks>,
     connection: Rc<Connection>,

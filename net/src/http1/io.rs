@@ -1,7 +1,8 @@
-//! A futures stream as hyper wants it.
+//! Adapts a futures stream to hyper's I/O traits.
 //!
-//! hyper lends memory that may be uninitialised. What a socket has is read into it as it is; before a stream sees memory
-//! otherwise, it is zeroed, so that nothing here depends on a stream's good manners, and therefore little is lent.
+//! hyper provides read buffers that may be uninitialized. `read_now` lets the kernel fill them directly. For
+//! `poll_read` the buffer is zeroed first, so that soundness does not depend on the stream. Only a small part
+//! is zeroed and used, to keep that cheap.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,19 +17,19 @@ use super::address::{Overflow, RequestLine};
 use super::hangup::{Probe, STATUS_PREFIX, Step};
 use crate::socket::Stream;
 
-/// Memory zeroed and lent to a stream that must be waited for, or that cannot read otherwise.
+/// Maximum bytes zeroed for one `poll_read` call.
 const LENT_BYTES_MAX: usize = 8 << 10;
 
 pub(super) struct HyperIo<S> {
     stream: S,
-    /// The last read found nothing: the next one is mostly in vain, unless the stream has been woken.
+    /// The last read found no data, so the next one skips `read_now`, which would probably fail.
     is_waiting: bool,
-    /// Keeps the books of an accepted connection.
+    /// State of an accepted connection. `None` for an outgoing one.
     connection: Option<Rc<Connection>>,
     request_line: RequestLine,
-    /// Read, and to be given before anything else.
+    /// Bytes already read, which hyper receives before any others.
     held: VecDeque<u8>,
-    /// A byte that was read while watching for a hang-up. It follows `held`.
+    /// A byte that was read while watching for a hang-up. It follows `buffered`.
     peeked: Option<u8>,
     /// How many bytes of the next response have been sent already, as probes.
     sent_early: usize,
@@ -39,7 +40,7 @@ impl<S: Stream> HyperIo<S> {
         Self { connection: Some(connection), ..Self::outgoing(stream) }
     }
 
-    /// Of a connection this side has opened.
+    /// Wraps an outgoing connection.
     pub(super) fn outgoing(stream: S) -> Self {
         let (request_line, held) = Default::default();
         Self { stream, is_waiting: false, connection: None, request_line, held, peeked: None, sent_early: 0 }
@@ -65,7 +66,8 @@ impl<S: Stream> HyperIo<S> {
                     Poll::Pending => return hangup.input_is_open(),
                     Poll::Ready(()) => {
                         hangup.input_ended();
-                        // hyper may be waiting for the byte that was read, and the body may have one to release.
+                        // hyper may be waiting for the byte that was read, and the body may have one to
+                        // release.
                         cx.waker().wake_by_ref();
                     }
                 },
@@ -129,7 +131,7 @@ impl<S: Stream> HyperIo<S> {
         self.connection.as_ref().is_some_and(|connection| connection.hangup.is_gone())
     }
 
-    /// Notes what was read; what hyper is to read instead, if that is something else.
+    /// Records a read. Returns replacement bytes for hyper if the request line was rewritten.
     fn note(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let connection = self.connection.as_ref()?;
         let encoded = self.request_line.encoded(read, connection.awaits_request(), &connection.table.pool);
@@ -137,7 +139,7 @@ impl<S: Stream> HyperIo<S> {
         encoded
     }
 
-    /// Gives what is held: as much as there is room for.
+    /// Moves as many buffered bytes as fit into `memory`, and returns their count.
     fn give_held(&mut self, memory: &mut [MaybeUninit<u8>]) -> usize {
         let count = memory.len().min(self.held.len());
         for (slot, byte) in memory.iter_mut().zip(self.held.drain(..count)) {
@@ -153,11 +155,11 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
         cx: &mut Context<'_>,
         mut cursor: hyper::rt::ReadBufCursor<'_>,
     ) -> Poll<std::io::Result<()>> {
-        // SAFETY: the memory is only written to, never made uninitialised.
+        // SAFETY: the memory is only written to, never de-initialized.
         let memory = unsafe { cursor.as_mut() };
         if !self.held.is_empty() {
             let count = self.give_held(memory);
-            // SAFETY: as many bytes were just set.
+            // SAFETY: `count` bytes were just initialized.
             unsafe { cursor.advance(count) };
             return Poll::Ready(Ok(()));
         }
@@ -175,7 +177,7 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
                 let lent = memory.len().min(LENT_BYTES_MAX);
                 let memory = &mut memory[..lent];
                 memory.fill(MaybeUninit::new(0));
-                // SAFETY: every byte has just been set.
+                // SAFETY: every byte was just initialized.
                 let buffer = unsafe { &mut *(std::ptr::from_mut(memory) as *mut [u8]) };
                 self.is_waiting = true;
                 let count = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
@@ -184,7 +186,7 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
             }
         };
         assert!(count <= most, "BUG: a stream read more than the buffer holds");
-        // SAFETY: `count` bytes were set, by the stream, or by the kernel as `read_now` promises.
+        // SAFETY: `count` bytes were initialized, either above or by `read_now`.
         let read = unsafe { &*(std::ptr::from_ref(&memory[..count]) as *const [u8]) };
         if let Some(encoded) = self.note(read).filter(|_| count > 0) {
             if encoded.is_empty() {
@@ -195,7 +197,7 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
             self.held = encoded.into();
             count = self.give_held(memory);
         }
-        // SAFETY: as above.
+        // SAFETY: the first `count` bytes are initialized.
         unsafe { cursor.advance(count) };
         Poll::Ready(Ok(()))
     }

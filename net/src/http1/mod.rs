@@ -1,16 +1,17 @@
 //! HTTP/1.1 connections over any stream.
 //!
-//! hyper keeps the protocol (heads, chunked bodies, `Expect: 100-continue`, pipelining, limits of heads); this module
-//! keeps what a server on one core needs around it:
+//! hyper implements the protocol: heads and their limits, chunked bodies, `Expect: 100-continue` and
+//! pipelining. This module adds the rest of a per-core server:
 //!
-//! 1. [`Connections`]: the open connections of a core, whose silence the caller looks at now and then, so that no connection
-//!    costs a timer; and their orderly end.
-//! 2. [`RequestBody`]: a body collected once into one buffer whose bytes are reserved before they are read.
-//! 3. [`Answer`]: nothing, a whole body, or chunks made while they are sent; gzip on top.
-//! 4. [`Cancellation`]: a request outlives its client, unless the handler allows otherwise.
+//! 1. [`Connections`] tracks a core's open connections and shuts them down gracefully. A periodic tick checks
+//!    timeouts, so connections need no timers.
+//! 2. [`RequestBody`] reads a body into memory that is reserved in advance.
+//! 3. [`ResponseBody`] is empty, buffered or streamed, optionally with gzip.
+//! 4. [`Cancellation`] lets a handler opt in to being dropped when its client disconnects.
 //!
-//! A request may be refused before its body was read. A short rest is read and dropped, so that the next request is met; else
-//! the answer says that the connection closes, and the connection stays until the peer can have read it.
+//! A request may be rejected before its body is read. A short remainder is discarded so that the connection
+//! can be reused. Otherwise the response carries `Connection: close`, and the socket lingers so that the peer
+//! can read it.
 
 mod address;
 mod answer;
@@ -50,7 +51,7 @@ use crate::stats::Stats;
 pub struct Connections(Rc<Table>);
 
 struct Table {
-    /// Tells the time in milliseconds.
+    /// Returns the time in milliseconds.
     clock: Box<dyn Fn() -> u64>,
     /// Accounts for the memory of long URLs.
     pool: Pool,
@@ -60,24 +61,24 @@ struct Table {
     is_stopping: Cell<bool>,
 }
 
-/// What is known of one connection between two ticks.
+/// The state of one connection.
 struct Connection {
     table: Rc<Table>,
-    /// Requests whose answer has not been handed over whole.
+    /// Requests whose response has not been fully passed to hyper.
     requests_active: Cell<u32>,
-    /// Bytes of a head have come, but not all of it; since when.
+    /// When the first bytes of a still incomplete request head arrived.
     head_since_ms: Cell<Option<u64>>,
-    /// A body is being waited for.
+    /// A handler is waiting for body bytes.
     is_reading_body: Cell<bool>,
-    /// What the handler of the last request left of its body.
+    /// The part of the last request's body that its handler did not read.
     unread: Cell<Option<body::Rest>>,
-    /// The last request's body was asked for: a peer that waits for that sends it.
+    /// The handler polled the body, so a client that expects `100 Continue` will send it.
     has_asked_for_body: Cell<bool>,
-    /// Since when the rest of a refused body is waited for; `None` ends that.
+    /// When draining of a rejected body began. Setting this to `None` stops the draining.
     skipping_since_ms: Cell<Option<u64>>,
-    /// Since when, after the answer, only what is left of a refused body is taken.
+    /// When the connection began to linger, discarding input after its last response.
     lingering_since_ms: Cell<Option<u64>>,
-    /// The peer takes no more bytes for now.
+    /// The socket's send buffer is full.
     is_write_blocked: Cell<bool>,
     last_read_ms: Cell<u64>,
     last_write_ms: Cell<u64>,
@@ -86,19 +87,19 @@ struct Connection {
     waker: RefCell<Option<Waker>>,
 }
 
-/// Bytes taken at once of what is dropped.
+/// Buffer size for discarding input while lingering.
 const LINGER_READ_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Serve,
-    /// Answer what has begun, then close.
+    /// Finish the current request, then close.
     Finish,
     Expired(&'static str),
 }
 
 impl Connections {
-    /// None yet; `clock` tells the time in milliseconds. Long URLs are reserved from `pool`.
+    /// Creates an empty set. `clock` returns the time in milliseconds. Long URLs are reserved from `pool`.
     pub fn new(pool: Pool, clock: impl Fn() -> u64 + 'static) -> Self {
         let (next, open, stats, is_stopping) = Default::default();
         Self(Rc::new(Table { clock: Box::new(clock), pool, next, open, stats, is_stopping }))
@@ -112,8 +113,8 @@ impl Connections {
         Stats { connections_open: self.open_count() as u64, ..self.0.stats.get() }
     }
 
-    /// Ends the connections that were silent for too long. Call about once a second. How many of the open connections ask
-    /// nothing at the moment.
+    /// Closes connections that have timed out, and returns the number of idle ones. Call about once per
+    /// second.
     pub fn tick(&self) -> usize {
         let now_ms = (self.0.clock)();
         let mut quiet = 0;
@@ -131,7 +132,8 @@ impl Connections {
         quiet
     }
 
-    /// Lets every connection finish what it has begun and close. New ones close after their first answer.
+    /// Starts a graceful shutdown: each connection closes after its current request, and new ones after their
+    /// first.
     pub fn finish(&self) {
         self.0.is_stopping.set(true);
         for connection in self.0.open.borrow().values() {
@@ -160,7 +162,7 @@ impl Connections {
             let overflow = io.borrow_mut().take_overflow().transpose();
             let handling = overflow.map(|overflow| {
                 let reservation = overflow.map(|overflow| overflow.attach(&mut request));
-                // It has kilobytes, and hyper moves what it is given several times.
+                // Box the future, because it is kilobytes in size and hyper moves it several times.
                 (Box::pin(handler(peer, request)), reservation)
             });
             async move {
@@ -186,8 +188,8 @@ impl Connections {
             .header_read_timeout(None)
             .half_close(true)
             .title_case_headers(true)
-            // Not `pipeline_flush`: while unread bytes are left it holds answers back, also the last one, which tells what
-            // was wrong with them.
+            // `pipeline_flush` stays off because it delays responses while input is unread, including the
+            // error response about that input.
             .serve_connection(io::Shared(&io), service);
         let mut is_told = false;
         let ended = poll_fn(|cx| {
@@ -208,7 +210,7 @@ impl Connections {
         })
         .await;
         drop(served);
-        // What is no HTTP was refused as well.
+        // Malformed HTTP also gets an error response, which the peer must be able to read.
         if connection.lingering_since_ms.get().is_some() || matches!(ended, Err(Error::Protocol(_))) {
             connection.linger(io.into_inner().into_stream()).await;
         }
@@ -219,7 +221,9 @@ impl Connections {
 /// Returns the response to a URL that is too long, or that finds the pool full.
 fn reject_url(error: &Error) -> Response<Answer> {
     let (status, text) = match error {
-        Error::PoolFull { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no memory for a long URL now\n"),
+        Error::PoolFull { .. } => {
+            (StatusCode::SERVICE_UNAVAILABLE, "not enough memory for a long URL; retry later\n")
+        }
         _ => (StatusCode::URI_TOO_LONG, "the URL is too long: send the parameters in the body of a POST\n"),
     };
     let mut response = Response::new(Answer::whole(text));
@@ -238,7 +242,7 @@ impl Table {
     }
 }
 
-/// A connection's place in the table; dropped, the place is free.
+/// A connection's entry in the table, removed on drop.
 struct Entry {
     number: u64,
     connection: Rc<Connection>,
@@ -276,7 +280,7 @@ impl Drop for Entry {
     }
 }
 
-/// A request from its head to the last byte of its answer.
+/// Guard that lives from a request's head to the last byte of its response.
 struct Active(Rc<Connection>);
 
 impl Active {
@@ -317,7 +321,7 @@ impl Connection {
         self.wake();
     }
 
-    /// Gives up waiting for the rest of a refused body that does not come.
+    /// Stops draining a rejected body if the client has stalled.
     fn stop_skipping(&self, now_ms: u64) {
         let Some(since_ms) = self.skipping_since_ms.get() else { return };
         let silent_ms = now_ms.saturating_sub(since_ms.max(self.last_read_ms.get()));
@@ -334,13 +338,13 @@ impl Connection {
         }
     }
 
-    /// What comes next is the beginning of a request.
+    /// Returns whether the next byte starts a request.
     fn awaits_request(&self) -> bool {
         self.requests_active.get() == 0 && self.head_since_ms.get().is_none()
     }
 
-    /// Has what the handler left of the body out of the way; whether the connection can go on. `waits`: the peer sends the body
-    /// once it is asked for.
+    /// Discards the unread part of the body, and returns whether the connection can be reused. If
+    /// `expects_continue` is set, the peer sends the body only after `100 Continue`.
     async fn skip_rest(&self, waits: bool) -> bool {
         let Some(rest) = self.unread.take() else { return true };
         let will_come = !waits || self.has_asked_for_body.get();
@@ -351,7 +355,7 @@ impl Connection {
         false
     }
 
-    /// Takes what still comes, until the peer closes or [`limits::LINGER_MAX`] is over.
+    /// Discards input until the peer closes or [`limits::LINGER_MAX`] has passed.
     async fn linger(&self, mut stream: impl AsyncRead + Unpin) {
         self.lingering_since_ms.set(Some(self.now_ms()));
         let mut dropped = vec![0; LINGER_READ_BYTES];
@@ -370,7 +374,7 @@ impl Connection {
         .await;
     }
 
-    /// The phase in which the peer was silent for too long.
+    /// Returns the phase that has timed out, if any.
     fn expired(&self, now_ms: u64) -> Option<&'static str> {
         let silent = |since_ms: u64, most: std::time::Duration| {
             now_ms.saturating_sub(since_ms) > most.as_millis() as u64
@@ -378,18 +382,18 @@ impl Connection {
         if self.requests_active.get() == 0
             && let Some(since_ms) = self.lingering_since_ms.get()
         {
-            return silent(since_ms, limits::LINGER_MAX).then_some("the rest of a refused body does not end");
+            return silent(since_ms, limits::LINGER_MAX).then_some("discarding a rejected request body");
         }
         if self.is_write_blocked.get() && silent(self.last_write_ms.get(), limits::WRITE_SILENCE_TIMEOUT) {
-            return Some("the peer does not take the answer");
+            return Some("writing the response");
         }
         if self.requests_active.get() > 0 {
             let is_late =
                 self.is_reading_body.get() && silent(self.last_read_ms.get(), limits::BODY_SILENCE_TIMEOUT);
-            return is_late.then_some("the body does not come");
+            return is_late.then_some("reading the request body");
         }
         if let Some(since_ms) = self.head_since_ms.get() {
-            return silent(since_ms, limits::HEAD_TIMEOUT).then_some("the head does not come");
+            return silent(since_ms, limits::HEAD_TIMEOUT).then_some("reading the request headers");
         }
         silent(self.last_read_ms.get(), limits::IDLE_TIMEOUT).then_some("idle")
     }

@@ -1,4 +1,4 @@
-//! Connections over simulated pipes: what goes in as text, what comes out.
+//! Tests of HTTP connections over simulated pipes.
 
 use std::io::Write;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use http::{Request, Response, StatusCode};
 use super::*;
 use crate::socket::sim::{Faults, pair};
 
-/// Answers with the length of the body and its first bytes, or the error.
+/// Responds with the body's length and first bytes, or with the error.
 async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Response<Answer> {
     let (head, body) = request.into_parts();
     let collected = async {
@@ -36,7 +36,7 @@ async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Resp
     }
 }
 
-/// Sends `bytes`, closes the sending side, and gives all that comes back.
+/// Sends `bytes` and returns everything that the server sends back.
 fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String {
     block_on(async {
         let (mut client, server) = pair(seed, Faults { piece_bytes_max: 4096, ..Faults::default() });
@@ -55,7 +55,7 @@ fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String 
             }
         };
         zip(serve, talk).await.0.ok();
-        assert_eq!(pool.used(), 0, "all reserved bytes are back");
+        assert_eq!(pool.used(), 0, "all reserved bytes are released");
         String::from_utf8(got).unwrap()
     })
 }
@@ -129,7 +129,7 @@ fn expect_100_continue_is_answered_before_the_body() {
     assert!(got.starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n"), "{got}");
 }
 
-/// Refuses every request without a look at its body.
+/// Rejects every request without reading its body.
 async fn refuse(_: Peer, _: Request<RequestBody>) -> Response<Answer> {
     let mut answer = Response::new(Answer::whole("no"));
     *answer.status_mut() = StatusCode::NOT_FOUND;
@@ -183,7 +183,7 @@ fn the_answer_to_a_long_refused_body_says_that_the_connection_closes_and_can_be_
             let connections = Connections::new(Pool::new(0), || 0);
             let talk = async {
                 client.write_all(format!("POST / HTTP/1.1\r\nHost: x\r\n{head}").as_bytes()).await.unwrap();
-                // All of it is taken, though nobody reads the answer meanwhile.
+                // The server consumes the whole body even though the client is not reading yet.
                 client.write_all(&vec![b'x'; length]).await.unwrap();
                 let got = read_answer(&mut client).await;
                 assert!(got.contains("Connection: close\r\n") && !got.contains("100 Continue"), "{got}");
@@ -332,11 +332,11 @@ fn pipelined_requests_are_answered_in_order() {
 fn silence_ends_a_connection_in_each_phase() {
     let cases: [(&[u8], u64, &str); 3] = [
         (b"", limits::IDLE_TIMEOUT.as_millis() as u64, "idle"),
-        (b"POST / HT", limits::HEAD_TIMEOUT.as_millis() as u64, "the head does not come"),
+        (b"POST / HT", limits::HEAD_TIMEOUT.as_millis() as u64, "reading the request headers"),
         (
             b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhe",
             limits::BODY_SILENCE_TIMEOUT.as_millis() as u64,
-            "the body does not come",
+            "reading the request body",
         ),
     ];
     for (sent, after_ms, want) in cases {
@@ -355,7 +355,7 @@ fn silence_ends_a_connection_in_each_phase() {
                 now_ms.set(after_ms);
                 connections.tick();
                 futures_lite::future::yield_now().await;
-                assert_eq!(connections.stats().connections_timed_out, 0, "not before its time");
+                assert_eq!(connections.stats().connections_timed_out, 0, "timed out too early");
                 now_ms.set(after_ms + 1);
                 connections.tick();
                 std::future::pending::<Result<()>>().await
@@ -381,7 +381,7 @@ fn a_connection_that_came_long_after_the_last_tick_was_not_silent_before() {
         let looks = async {
             futures_lite::future::yield_now().await;
             now_ms.set(60_001);
-            assert_eq!(connections.tick(), 0, "it is not quiet yet");
+            assert_eq!(connections.tick(), 0, "the connection is not idle yet");
             now_ms.set(60_000 + limits::QUIET_AFTER.as_millis() as u64);
             assert_eq!(connections.tick(), 1);
             Ok(())

@@ -1,7 +1,8 @@
-//! DOOR 2: the network.
+//! The network I/O abstraction.
 //!
-//! A [`Stream`] is an ordered pipe of bytes to a peer; a [`Connector`] opens them; a [`Listener`] hands out what was accepted
-//! before a byte of it was read, so that another core may take it. [`uring`] is the real side, `sim` the seeded one.
+//! A [`Stream`] is an ordered byte stream to a peer, and a [`Connector`] opens one. A [`Listener`] returns
+//! connections before reading from them, so that they can move to another core. [`uring`] is the production
+//! implementation and `sim` the simulated one.
 
 use std::fmt;
 use std::future::Future;
@@ -20,27 +21,28 @@ pub mod tls;
 pub mod udp;
 pub mod uring;
 
-/// A connection of one core. Dropping it closes it.
+/// A connection owned by one core. Dropping it closes it.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     fn peer(&self) -> Peer;
 
-    /// Reads what is there without waiting, into memory that need not be set. `None`: nothing is there, or only
-    /// [`AsyncRead::poll_read`] can tell. Some count (0 at the end): so many bytes of the memory are set, from its first.
+    /// Reads available bytes into possibly uninitialized memory, without waiting. `Some(Ok(n))` guarantees
+    /// that the first `n` bytes are initialized, and 0 means the end of the stream. On `None`, use
+    /// [`AsyncRead::poll_read`].
     fn read_now(&mut self, _memory: &mut [MaybeUninit<u8>]) -> Option<io::Result<usize>> {
         None
     }
 
-    /// From now on little waits in the kernel to be sent, so that what becomes urgent soon has its turn.
+    /// Limits unsent data in the kernel, so that urgent messages do not queue behind bulk data.
     fn keep_little_unsent(&self) {}
 
-    /// Returns whether output is known to reach nobody, without sending any. A closed TCP peer is noticed
+    /// Returns whether the peer is known to be gone, without sending data. A closed TCP peer is noticed
     /// only after it has been sent something.
     fn is_broken(&self) -> bool {
         false
     }
 }
 
-/// Any stream: one indirect call beside a system call is nothing.
+/// A type-erased stream. Dynamic dispatch is negligible next to a system call.
 pub type BoxStream = Box<dyn Stream>;
 
 impl Stream for BoxStream {
@@ -61,19 +63,19 @@ impl Stream for BoxStream {
     }
 }
 
-/// Who is at the other end.
+/// The remote end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Peer {
     Tcp(SocketAddr),
-    /// Who sent a datagram.
+    /// The sender of a datagram.
     Udp(IpAddr),
     Unix,
-    /// A simulated peer by its number.
+    /// A simulated peer, identified by a number.
     Simulated(u64),
 }
 
 impl Peer {
-    /// Whether it is on this machine.
+    /// Returns whether the peer is on this machine.
     pub fn is_local(&self) -> bool {
         match self {
             Self::Tcp(address) => address.ip().to_canonical().is_loopback(),
@@ -87,7 +89,7 @@ impl Peer {
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // A socket for both families has IPv4 within IPv6.
+            // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
             Self::Tcp(address) => write!(f, "{}", address.ip().to_canonical()),
             Self::Udp(address) => write!(f, "{}", address.to_canonical()),
             Self::Unix => f.write_str("@"),
@@ -101,17 +103,17 @@ pub type Connecting = Pin<Box<dyn Future<Output = io::Result<BoxStream>>>>;
 
 /// Opens connections.
 pub trait Connector: 'static {
-    /// The caller bounds the time.
+    /// Connects to `address`. The caller must apply a timeout.
     fn connect(&self, address: SocketAddr) -> Connecting;
 }
 
 /// Accepts connections.
 pub trait Listener: 'static {
-    /// What an accepted connection is before it belongs to a core.
+    /// An accepted connection that is not yet bound to a core.
     type Accepted;
 
     async fn accept(&self) -> io::Result<Self::Accepted>;
 
-    /// Makes the stream on the core that is going to use it.
+    /// Creates the stream. Call this on the core that will use it.
     fn open(&self, accepted: Self::Accepted) -> io::Result<BoxStream>;
 }

@@ -1,4 +1,4 @@
-//! A stream whose first bytes were looked at before somebody reads it.
+//! A stream whose first bytes can be inspected without consuming them.
 
 use std::io;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use super::{BoxStream, Peer, Stream};
 
-/// Gives the bytes that were looked at once more, then what follows.
+/// Replays the peeked bytes, then reads from the underlying stream.
 pub struct Peeked {
     first: Vec<u8>,
     at: usize,
@@ -20,7 +20,7 @@ impl Peeked {
         Self { first, at: 0, stream }
     }
 
-    /// Waits for the first bytes, `most` of them; none at the end of the stream.
+    /// Waits for up to `max_len` initial bytes. Peeks nothing if the stream has ended.
     pub async fn look(mut stream: BoxStream, most: usize) -> io::Result<Self> {
         let mut first = vec![0; most];
         let count = stream.read(&mut first).await?;
@@ -28,7 +28,7 @@ impl Peeked {
         Ok(Self::new(first, stream))
     }
 
-    /// What was looked at and not read yet.
+    /// Returns the peeked bytes that have not been read yet.
     pub fn first(&self) -> &[u8] {
         &self.first[self.at..]
     }

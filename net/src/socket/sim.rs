@@ -1,8 +1,8 @@
-//! The simulated side of the network door: pipes in memory, driven by a seed.
+//! The simulated network: in-memory pipes driven by a seed.
 //!
-//! Bytes arrive in order, in pieces of a size the seed chooses; a read or write may find nothing to do although there
-//! is (it is tried again); and a pipe may be cut after a number of bytes, as when a cable is pulled. One thread, no
-//! clock: a delay is a poll that says "later". Nodes of one simulation reach each other by a [`Network`].
+//! Bytes arrive in order, in chunks of random size. Reads and writes may spuriously return `Pending`, and a
+//! pipe may be cut after a given number of bytes. There is one thread and no clock, so a delay is just an
+//! extra poll. Simulated nodes connect through a [`Network`].
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -20,17 +20,17 @@ mod network;
 use network::Road;
 pub use network::{HostConnector, Network};
 
-/// Bytes one direction holds before a writer must wait, like a socket's send buffer.
+/// Bytes buffered per direction before a writer blocks, like a socket's send buffer.
 const PIPE_BYTES_MAX: usize = 64 << 10;
 
-/// What goes wrong on a pipe.
+/// Faults to inject into a pipe.
 #[derive(Debug, Clone, Copy)]
 pub struct Faults {
-    /// Most bytes one read or write moves; the seed chooses from 1 to this.
+    /// Each read or write transfers a random number of bytes, from 1 to this.
     pub piece_bytes_max: usize,
-    /// Polls in a hundred that say "later".
+    /// Percentage of polls that spuriously return `Pending`.
     pub delay_percent: u64,
-    /// Cuts the connection once this many bytes went through one direction.
+    /// Cuts the connection once this many bytes have been sent in one direction.
     pub cut_after_bytes: Option<u64>,
 }
 
@@ -60,7 +60,7 @@ impl Direction {
 
 struct Wire {
     directions: [Direction; 2],
-    /// Of each direction.
+    /// The network link for each direction.
     roads: Option<[Rc<Road>; 2]>,
     faults: Faults,
     random: u64,
@@ -98,7 +98,7 @@ pub struct Pipe {
     peer: Peer,
 }
 
-/// Two joined ends: the client's, the server's.
+/// Returns the client and server ends of a new connection.
 pub fn pair(seed: u64, faults: Faults) -> (Pipe, Pipe) {
     pair_over(seed, faults, None)
 }
@@ -110,7 +110,7 @@ fn pair_over(seed: u64, faults: Faults, roads: Option<[Rc<Road>; 2]>) -> (Pipe, 
 }
 
 impl Pipe {
-    /// Cuts both directions: everybody gets an error, nothing more arrives.
+    /// Cuts both directions. Buffered bytes are lost, and both ends get errors.
     pub fn cut(&self) {
         for direction in &mut self.wire.borrow_mut().directions {
             direction.is_cut = true;
@@ -219,7 +219,7 @@ impl AsyncWrite for Pipe {
     }
 }
 
-/// Accepts the pipes that its clients connect.
+/// A listener for simulated connections.
 #[derive(Clone, Default)]
 pub struct PipeListener(Rc<RefCell<Backlog>>);
 

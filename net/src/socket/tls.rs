@@ -12,38 +12,39 @@ use rustls::pki_types::ServerName;
 use super::peeked::Peeked;
 use super::{BoxStream, Peer, Stream};
 
-/// What a client is told that speaks HTTP without TLS.
+/// The response to a client that sends plain HTTP to a TLS port.
 const PLAIN_HTTP: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n\
     Client sent an HTTP request to an HTTPS server.\n";
 
-/// Bytes looked at before the handshake: of a request mostly all.
+/// Bytes peeked before the handshake, enough for most plain HTTP requests.
 const LOOKED_AT_BYTES: usize = 4 << 10;
 
-/// A stream under TLS.
+/// A TLS stream.
 pub struct Tls {
     stream: TlsStream<BoxStream>,
     peer: Peer,
 }
 
 impl Tls {
-    /// Shakes hands, or tells a client that it should. The caller bounds the time.
+    /// Performs the server handshake. A plain HTTP client gets a 400 response. The caller must apply a
+    /// timeout.
     pub async fn accept(stream: BoxStream, config: Arc<rustls::ServerConfig>) -> io::Result<Self> {
         let peer = stream.peer();
         let mut stream = Peeked::look(stream, LOOKED_AT_BYTES).await?;
-        // A handshake begins with a byte that is no letter, a request with its method.
+        // An HTTP method starts with a letter, and a TLS handshake does not.
         if stream.first().first().is_some_and(u8::is_ascii_uppercase) {
             stream.write_all(PLAIN_HTTP).await?;
             stream.close().await?;
-            // Closed with bytes unread, the socket would take the answer back.
+            // Closing with unread input would reset the connection and could destroy the response.
             while stream.read(&mut [0; LOOKED_AT_BYTES]).await? > 0 {}
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "plain HTTP where TLS is spoken"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "client sent plain HTTP to a TLS port"));
         }
         let stream = TlsAcceptor::from(config).accept(Box::new(stream) as BoxStream).await?;
         Ok(Self { stream: stream.into(), peer })
     }
 
-    /// Shakes hands as the client of a server of this name. The caller bounds the time.
+    /// Performs the client handshake with the server `name`. The caller must apply a timeout.
     pub async fn connect(
         stream: BoxStream,
         config: Arc<rustls::ClientConfig>,
@@ -109,7 +110,7 @@ mod tests {
     use super::*;
     use crate::socket::sim::{Faults, pair};
 
-    /// A server that never gets as far as its certificate.
+    /// A resolver for tests that fail before a certificate is needed.
     #[derive(Debug)]
     struct NoCertificate;
 

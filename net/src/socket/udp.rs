@@ -1,7 +1,7 @@
-//! Many datagrams per wake-up.
+//! Batched reception of UDP datagrams.
 //!
-//! One `recvmmsg` takes what the kernel has queued, up to a bound, and says who sent it and how many datagrams the kernel had
-//! to drop for want of room (`SO_RXQ_OVFL`): a sender never learns, so the receiver must count.
+//! One `recvmmsg` call returns a batch of datagrams with their senders. It also reports how many the kernel
+//! dropped because the receive buffer was full (`SO_RXQ_OVFL`), which senders cannot detect.
 
 use std::io;
 use std::mem::size_of;
@@ -12,17 +12,17 @@ use socket2::{SockAddr, SockAddrStorage};
 
 use super::Peer;
 
-/// Datagrams taken at once.
+/// Maximum datagrams per batch.
 pub const DATAGRAMS_MAX: usize = 32;
-/// The largest datagram there is, so that none is cut short.
+/// The maximum UDP datagram size, so that none is truncated.
 pub const DATAGRAM_BYTES_MAX: usize = 64 << 10;
-/// Room for the one control message asked for, with its header, in words that align it.
+/// Size of the buffer for one control message and its header, in `u64` words for alignment.
 const CONTROL_WORDS: usize = 8;
 
-/// Room for a batch of datagrams, and the batch that was last taken.
+/// A reusable buffer that holds the most recent batch of datagrams.
 pub struct Datagrams {
     bytes: Vec<u8>,
-    /// Of each datagram, with its sender.
+    /// The length and sender of each datagram.
     lengths: Vec<(usize, Peer)>,
     dropped: u32,
 }
@@ -38,7 +38,7 @@ impl Default for Datagrams {
 }
 
 impl Datagrams {
-    /// The datagrams in order of arrival, and who sent them.
+    /// Returns the datagrams and their senders in order of arrival.
     pub fn iter(&self) -> impl Iterator<Item = (Peer, &[u8])> {
         let places = self.bytes.chunks_exact(DATAGRAM_BYTES_MAX);
         places.zip(&self.lengths).map(|(bytes, &(length, from))| (from, &bytes[..length]))
@@ -52,12 +52,12 @@ impl Datagrams {
         self.lengths.is_empty()
     }
 
-    /// Datagrams the kernel has dropped since the socket was made, as last told; it wraps around.
+    /// Returns the kernel's last reported count of drops on this socket. The count wraps around.
     pub fn dropped(&self) -> u32 {
         self.dropped
     }
 
-    /// Takes what is queued on the socket, without waiting.
+    /// Receives a batch of queued datagrams without waiting.
     pub fn take(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         self.lengths.clear();
         let mut vectors: Vec<libc::iovec> = self
@@ -83,8 +83,8 @@ impl Datagrams {
                 message
             })
             .collect();
-        // SAFETY: each header points at one vector over 64 KiB of `bytes`, and at one control buffer and one name of the
-        // lengths it states; all of them outlive the call, and none is used otherwise meanwhile.
+        // SAFETY: each header points at one vector over 64 KiB of `bytes`, and at one control buffer and one
+        // name of the lengths it states; all of them outlive the call, and none is used otherwise meanwhile.
         let count = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),
@@ -98,7 +98,7 @@ impl Datagrams {
             return Err(io::Error::last_os_error());
         }
         for (message, name) in messages[..count as usize].iter().zip(names) {
-            // SAFETY: the kernel wrote an address of this length there, and no more than it had room for.
+            // SAFETY: the kernel wrote an address of this length, within the buffer's size.
             let name = unsafe { SockAddr::new(name, message.msg_hdr.msg_namelen) };
             let from = name.as_socket().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip());
             self.lengths.push(((message.msg_len as usize).min(DATAGRAM_BYTES_MAX), Peer::Udp(from)));
@@ -110,7 +110,7 @@ impl Datagrams {
     }
 }
 
-/// Asks the kernel to tell with each datagram how many it dropped before.
+/// Makes the kernel attach its drop count to each datagram.
 pub fn count_drops(socket: BorrowedFd<'_>) -> io::Result<()> {
     let on: libc::c_int = 1;
     // SAFETY: the option takes an int, and gets a pointer to one and its size.
@@ -127,8 +127,8 @@ pub fn count_drops(socket: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 fn overflow_count(header: &libc::msghdr) -> Option<u32> {
-    // SAFETY: the kernel filled the control buffer and its length in; the macros walk within it, and the message asked
-    // for carries a u32, read without asking for alignment.
+    // SAFETY: the kernel set the control buffer and its length, and the macros stay within it. An
+    // `SO_RXQ_OVFL` message holds a `u32`, which is read unaligned.
     unsafe {
         let mut control = libc::CMSG_FIRSTHDR(header);
         while let Some(message) = control.as_ref() {

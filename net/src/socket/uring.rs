@@ -1,7 +1,8 @@
-//! The real side of the network door: glommio sockets made from socket2 sockets.
+//! The production network implementation, on glommio sockets.
 //!
-//! Sockets are made with socket2 because every core listens on the same address (SO_REUSEPORT) and a restart must not
-//! wait for old connections (SO_REUSEADDR), which glommio's own constructors do not ask for.
+//! Sockets are created with socket2 because glommio's constructors do not set the required options:
+//! `SO_REUSEPORT` lets every core listen on the same address, and `SO_REUSEADDR` lets a restart proceed while
+//! old connections remain.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -30,18 +31,19 @@ fn tcp_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
-        // `:8086` means both families, as in Go.
+        // `:8086` means both IPv4 and IPv6, as in Go.
         socket.set_only_v6(false)?;
     }
     Ok(socket)
 }
 
-/// Fails when somebody listens on the address. Sockets that share a port would share it with another process too.
+/// Fails if the TCP address is in use. With `SO_REUSEPORT`, a bind would silently share it with another
+/// process.
 pub fn check_free(address: SocketAddr) -> io::Result<()> {
     tcp_socket(address)?.bind(&SockAddr::from(address))
 }
 
-/// As [`check_free`], of datagrams: two servers that share a port would get half of them each.
+/// Fails if the UDP address is in use. Two servers sharing a port would each get half of the datagrams.
 pub fn check_free_udp(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
@@ -50,7 +52,7 @@ pub fn check_free_udp(address: SocketAddr) -> io::Result<()> {
     socket.bind(&SockAddr::from(address))
 }
 
-/// A bound TCP socket before it belongs to a core; it does not listen yet.
+/// Binds a TCP socket that is not yet listening or assigned to a core.
 pub fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
     let socket = tcp_socket(address)?;
     socket.set_reuse_port(true)?;
@@ -58,7 +60,7 @@ pub fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-/// The address a bound socket has; tells the port when 0 was asked for.
+/// Returns a bound socket's address, including the port assigned for port 0.
 pub fn local_address(socket: &OwnedFd) -> io::Result<SocketAddr> {
     socket2::SockRef::from(socket)
         .local_addr()?
@@ -66,7 +68,8 @@ pub fn local_address(socket: &OwnedFd) -> io::Result<SocketAddr> {
         .ok_or_else(|| io::Error::other("not an internet socket"))
 }
 
-/// A UDP socket before it belongs to a core; `read_buffer_bytes` 0 keeps the system's default.
+/// Binds a UDP socket that is not yet assigned to a core. A `read_buffer_bytes` of 0 keeps the system
+/// default.
 pub fn bind_udp(address: SocketAddr, read_buffer_bytes: usize) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
@@ -83,14 +86,14 @@ pub fn bind_udp(address: SocketAddr, read_buffer_bytes: usize) -> io::Result<Own
     Ok(socket)
 }
 
-/// A bound unix socket that does not listen yet; a stale socket file is replaced. With a group id, the file is that
-/// group's. Fails with `AddrInUse` if another process has bound the path.
+/// Binds a Unix socket without listening, replacing a stale socket file. `group` sets the file's group. Fails
+/// with `AddrInUse` if another process has bound the path.
 pub fn bind_unix(path: &Path, mode: u32, group: Option<u32>) -> io::Result<OwnedFd> {
     use std::os::unix::fs::{FileTypeExt, PermissionsExt};
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
-            // A datagram socket cannot connect to a stream socket, so its owner notices nothing. The error tells
-            // a stale file from a bound socket, even from one that does not listen yet.
+            // A datagram socket cannot connect to a stream socket, so its owner notices nothing. The error
+            // tells a stale file from a bound socket, even from one that does not listen yet.
             match std::os::unix::net::UnixDatagram::unbound()?.connect(path) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path)?,
                 Err(error) if error.raw_os_error() != Some(libc::EPROTOTYPE) => return Err(error),
@@ -100,7 +103,7 @@ pub fn bind_unix(path: &Path, mode: u32, group: Option<u32>) -> io::Result<Owned
         Ok(_) => {
             return Err(io::Error::new(
                 io::ErrorKind::AlreadyExists,
-                format!("{} exists and is no socket", path.display()),
+                format!("{} exists and is not a socket", path.display()),
             ));
         }
         Err(_) => {
@@ -118,33 +121,33 @@ pub fn bind_unix(path: &Path, mode: u32, group: Option<u32>) -> io::Result<Owned
     Ok(socket.into())
 }
 
-/// Listens on this core, for TCP or on a unix socket.
+/// A TCP or Unix socket listener owned by one core.
 pub struct SocketListener {
     listener: glommio_net::TcpListener,
     is_unix: bool,
 }
 
 impl SocketListener {
-    /// Takes over a socket of [`bind_tcp`] and listens. Call it on the core that will accept.
+    /// Listens on a socket from [`bind_tcp`]. Call it on the core that will accept.
     pub fn tcp(socket: OwnedFd) -> io::Result<Self> {
         Self::new(socket, false)
     }
 
-    /// Takes over a socket of [`bind_unix`] and listens. Call it on the core that will accept.
+    /// Listens on a socket from [`bind_unix`]. Call it on the core that will accept.
     pub fn unix(socket: OwnedFd) -> io::Result<Self> {
         Self::new(socket, true)
     }
 
     fn new(socket: OwnedFd, is_unix: bool) -> io::Result<Self> {
         socket2::SockRef::from(&socket).listen(ACCEPT_BACKLOG)?;
-        // SAFETY: the descriptor is owned, listening, and given away here. glommio only ever accepts on it, which is
-        // the same for both families.
+        // SAFETY: ownership of the listening descriptor is transferred here. glommio only calls `accept` on
+        // it, which works the same for TCP and Unix sockets.
         let listener = unsafe { glommio_net::TcpListener::from_raw_fd(socket.into_raw_fd()) };
         Ok(Self { listener, is_unix })
     }
 }
 
-/// An accepted connection on its way to a core. Closed when dropped on one.
+/// An accepted connection that is not yet bound to a core. Dropping it on a core closes it.
 pub struct Accepted {
     socket: Option<glommio_net::AcceptedTcpStream>,
     is_unix: bool,
@@ -159,7 +162,7 @@ impl Drop for Accepted {
 }
 
 impl Accepted {
-    /// Makes the stream on this core. No byte has been read before.
+    /// Creates the stream on this core. Nothing has been read from it yet.
     pub fn open(mut self) -> io::Result<BoxStream> {
         let socket = self.socket.take().ok_or_else(|| io::Error::other("BUG: opened twice"))?;
         let stream = socket.bind_to_executor();
@@ -229,7 +232,7 @@ impl Stream for SocketStream {
     fn keep_little_unsent(&self) {
         // SAFETY: the descriptor stays open as long as `stream`, which outlives this borrow.
         let raw = unsafe { std::os::fd::BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
-        // Without it, what is urgent is later.
+        // A failure only increases the latency of urgent messages.
         let _ = socket2::SockRef::from(&raw).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     }
 
@@ -279,23 +282,23 @@ impl AsyncWrite for SocketStream {
 pub struct UdpSocket(glommio_net::UdpSocket);
 
 impl UdpSocket {
-    /// Takes over a socket of [`bind_udp`]. Call it on the core that will read.
+    /// Wraps a socket from [`bind_udp`]. Call it on the core that will read.
     pub fn new(socket: OwnedFd) -> Self {
-        // SAFETY: the descriptor is owned, bound, and given away here.
+        // SAFETY: ownership of the bound descriptor is transferred here.
         Self(unsafe { glommio_net::UdpSocket::from_raw_fd(socket.into_raw_fd()) })
     }
 
-    /// One datagram and who sent it; what does not fit the buffer is lost.
+    /// Receives one datagram and its sender. Bytes that do not fit in the buffer are lost.
     pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         self.0.recv_from(buffer).await.map_err(io_error)
     }
 
-    /// Waits for datagrams and takes all that are queued, up to a bound.
+    /// Waits for datagrams and receives one batch.
     pub async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize> {
         // SAFETY: the descriptor stays open as long as this socket, which outlives the borrow.
         let socket = unsafe { std::os::fd::BorrowedFd::borrow_raw(self.0.as_raw_fd()) };
         loop {
-            // Looking at the first one is how to wait without taking it from the batch.
+            // Peeking waits for a datagram without consuming it.
             self.0.peek_from(&mut [0]).await.map_err(io_error)?;
             match into.take(socket) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

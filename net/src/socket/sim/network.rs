@@ -1,4 +1,4 @@
-//! Hosts and addresses of a simulation, and the roads between them.
+//! The hosts and addresses of a simulation, and the links between them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 
 use super::{Connecting, Connector, Faults, PipeListener};
 
-/// Where simulated nodes reach each other; cheap to clone.
+/// A network of simulated nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Network(Rc<Inner>);
 
@@ -21,7 +21,7 @@ struct Inner {
     roads: RefCell<HashMap<(IpAddr, IpAddr), Rc<Road>>>,
 }
 
-/// The way from one host to another. While it is closed nothing passes, and nobody hears of that.
+/// A one-way link between two hosts. While it is closed, traffic stalls without an error.
 #[derive(Default)]
 pub struct Road {
     is_closed: Cell<bool>,
@@ -29,7 +29,7 @@ pub struct Road {
 }
 
 impl Road {
-    /// Whether something may pass; whoever may not is woken when it may.
+    /// Returns whether the link is open. If not, the task is woken when it opens.
     pub fn is_open(&self, cx: &Context<'_>) -> bool {
         if self.is_closed.get() {
             self.waiting.borrow_mut().push(cx.waker().clone());
@@ -48,24 +48,24 @@ impl Network {
         Self(Rc::new(Inner { seed: Cell::new(seed), faults, listeners, roads }))
     }
 
-    /// Clones of the listener share what comes, as sockets of one port do.
+    /// Listens on `address`. Clones of the listener share incoming connections, as with `SO_REUSEPORT`.
     pub fn listen(&self, address: SocketAddr) -> PipeListener {
         let listener = PipeListener::default();
         self.0.listeners.borrow_mut().insert(address, listener.clone());
         listener
     }
 
-    /// Nobody listens there any more.
+    /// Removes the listener at `address`.
     pub fn end_listening(&self, address: SocketAddr) {
         self.0.listeners.borrow_mut().remove(&address);
     }
 
-    /// What a host connects with.
+    /// Returns a connector for connections from `host`.
     pub fn connector(&self, host: IpAddr) -> HostConnector {
         HostConnector { network: self.clone(), host }
     }
 
-    /// Opens or closes the way from one host to another; the way back is another one.
+    /// Opens or closes the link from one host to another. The reverse direction is unaffected.
     pub fn open_road(&self, from: IpAddr, to: IpAddr, is_open: bool) {
         let road = self.road(from, to);
         road.is_closed.set(!is_open);
@@ -77,7 +77,7 @@ impl Network {
     }
 }
 
-/// One host's way into the [`Network`].
+/// Opens connections from one host of a [`Network`].
 pub struct HostConnector {
     network: Network,
     host: IpAddr,
@@ -129,7 +129,7 @@ mod tests {
             assert!(poll_once(server.read(&mut byte)).await.is_none());
             assert!(poll_once(connector.connect(address)).await.is_none());
             server.write_all(b"y").await.unwrap();
-            assert_eq!(client.read(&mut byte).await.unwrap(), 1, "the way back is open");
+            assert_eq!(client.read(&mut byte).await.unwrap(), 1, "the reverse link is open");
             network.open_road(here, there, true);
             assert_eq!((server.read(&mut byte).await.unwrap(), byte), (1, *b"x"));
         });
