@@ -1,4 +1,4 @@
-//! The access log: Apache's combined form, with the request's id and microseconds.
+//! The access log: Apache's combined format, plus the request ID and the duration in microseconds.
 
 use std::fmt::Write as _;
 
@@ -11,11 +11,11 @@ use super::{Head, Parameters};
 use crate::config;
 use crate::influxql::{REDACTED, has_secret_clause, redact_passwords, redact_url};
 
-/// Where lines go: to a thread that writes them. A full queue drops lines, never delays a request.
+/// Queues lines for the writer thread. If the queue is full, lines are dropped so that requests never wait.
 #[derive(Clone)]
 pub struct AccessLog {
     lines: flume::Sender<String>,
-    /// "4xx", "401": only these statuses; empty: all.
+    /// Status patterns to log, such as "4xx" or "401". If empty, all requests are logged.
     filters: Vec<String>,
 }
 
@@ -43,7 +43,7 @@ impl AccessLog {
     }
 }
 
-/// "4xx", "40x" and "404" let a 404 pass.
+/// Returns whether `status` passes the filters. "4xx", "40x" and "404" all match 404.
 fn passes(filters: &[String], status: u16) -> bool {
     let status = status.to_string();
     filters.is_empty()
@@ -85,7 +85,7 @@ fn line(head: &Head, reply: &Response<Answer>, now_ns: i64, took_ns: u64) -> Str
     line
 }
 
-/// Who sends: the hosts a proxy names, then the peer.
+/// Returns the `X-Forwarded-For` hosts, followed by the peer's address.
 fn from(head: &Head) -> String {
     match head.header(HeaderName::from_static("x-forwarded-for")) {
         "" => head.peer.to_string(),
@@ -93,7 +93,7 @@ fn from(head: &Head) -> String {
     }
 }
 
-/// The fields of a form, passwords taken out.
+/// Formats the fields of a form with passwords redacted.
 fn form(parameters: &Parameters, binds_secret: bool) -> String {
     let fields = parameters.iter().map(|(name, value)| {
         format!("'{}': '{}'", one_line(name), one_line(&shown(name, value, binds_secret)))
@@ -101,7 +101,7 @@ fn form(parameters: &Parameters, binds_secret: bool) -> String {
     format!(" {{{}}}", fields.collect::<Vec<_>>().join(", "))
 }
 
-/// A parameter's value as it may be logged.
+/// Returns a parameter's value, redacted and truncated for logging.
 fn shown(name: &str, value: &str, binds_secret: bool) -> String {
     let mut shown = match name {
         "p" => REDACTED.to_owned(),
@@ -113,7 +113,7 @@ fn shown(name: &str, value: &str, binds_secret: bool) -> String {
     shown
 }
 
-/// Path and parameters, passwords taken out.
+/// Formats the path and parameters with passwords redacted.
 fn target(path: &str, parameters: &Parameters, binds_secret: bool) -> String {
     let mut text = path.to_owned();
     let mut separator = '?';
@@ -125,8 +125,8 @@ fn target(path: &str, parameters: &Parameters, binds_secret: bool) -> String {
     text
 }
 
-/// Returns a page's URL without secrets. Its query and its fragment may both hold the parameters of a request,
-/// or another URL.
+/// Returns a page's URL without secrets. Its query and its fragment may both hold the parameters of a
+/// request, or another URL.
 fn referer(url: &str) -> String {
     const SEPARATORS: [char; 3] = ['?', '&', '#'];
     let binds_secret = has_secret_clause(&decode(url));

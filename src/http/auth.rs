@@ -1,6 +1,7 @@
-//! Who asks: user and password (`u` and `p`, Basic, Token) or a bearer token, against the users of the catalogue.
+//! Authenticates requests against the users in the cluster metadata, by password (`u` and `p`, Basic, Token)
+//! or bearer token.
 //!
-//! What the server tells about itself is for administrators, and for whoever is on its machine already.
+//! Debug endpoints are restricted to administrators and local clients.
 
 use std::rc::Rc;
 
@@ -15,10 +16,10 @@ use crate::error::ApiError;
 use crate::meta::UserInfo;
 use crate::statement::credentials::Denied;
 
-/// Bytes a secret for bearer tokens must have, as HS256 asks for: shorter ones are guessed.
+/// Minimum length of the bearer token secret. HS256 requires it, because shorter secrets can be guessed.
 const SECRET_BYTES_MIN: usize = 32;
 
-/// What a request carries.
+/// The credentials supplied with a request.
 #[derive(Debug, PartialEq, Eq)]
 enum Given {
     Nothing,
@@ -50,12 +51,13 @@ impl Claims {
 }
 
 impl Http {
-    /// The user, or `None` while there is no administrator yet. Only meaningful while authentication is on.
+    /// Returns the authenticated user, or `None` if authentication is disabled or no administrator exists
+    /// yet.
     pub(crate) async fn authenticate(self: &Rc<Self>, head: &Head) -> Result<Option<UserInfo>, ApiError> {
         self.authenticate_with(head, &head.parameters).await
     }
 
-    /// As [`authenticate`](Self::authenticate), with parameters that a form may have added to.
+    /// Like [`authenticate`](Self::authenticate), but uses `parameters`, which may include form fields.
     pub(crate) async fn authenticate_with(
         self: &Rc<Self>,
         head: &Head,
@@ -82,7 +84,8 @@ impl Http {
         }
     }
 
-    /// Lets administrators see what the server tells about itself, and whoever is on this machine already.
+    /// Authorizes access to the debug endpoints for administrators and, unless `pprof-auth-enabled` is set,
+    /// local clients.
     pub(crate) async fn authorize_debug(self: &Rc<Self>, head: &Head) -> Result<(), ApiError> {
         let is_here = head.peer.is_local() && !is_forwarded(&head.parts.headers);
         if !self.config.http.auth_enabled || (!self.config.http.pprof_auth_enabled && is_here) {
@@ -91,7 +94,7 @@ impl Http {
         self.authorize_admin(head).await
     }
 
-    /// For what only administrators may do, while authentication is on.
+    /// Requires an administrator if authentication is enabled.
     pub(crate) async fn authorize_admin(self: &Rc<Self>, head: &Head) -> Result<(), ApiError> {
         if !self.config.http.auth_enabled {
             return Ok(());
@@ -102,14 +105,14 @@ impl Http {
         }
     }
 
-    /// The user a bearer token names, its signature and expiry checked.
+    /// Verifies a bearer token's signature and expiry, and returns its username.
     fn bearer(&self, token: &str) -> Result<String, String> {
         let secret = &self.config.http.shared_secret;
         if secret.len() < SECRET_BYTES_MIN {
             return Err("bearer auth disabled".to_owned());
         }
         let header = jsonwebtoken::decode_header(token).map_err(|error| error.to_string())?;
-        // Those whose key is the secret itself.
+        // Only HMAC algorithms use the shared secret as their key.
         if !matches!(header.alg, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512) {
             return Err(format!("unexpected signing method: {:?}", header.alg));
         }
@@ -135,7 +138,7 @@ impl Http {
     }
 }
 
-/// In InfluxDB's order: parameters, then the header.
+/// Extracts credentials in InfluxDB's order: parameters first, then the header.
 fn given(head: &Head, parameters: &Parameters) -> Given {
     let (user, password) = (parameters.get("u"), parameters.get("p"));
     if !user.is_empty() && !password.is_empty() {
@@ -164,7 +167,7 @@ fn from_header(headers: &HeaderMap) -> Given {
     }
 }
 
-/// The user a Basic header names, for the log.
+/// Returns the username in a Basic or Token header, for logging.
 pub(super) fn basic_user(headers: &HeaderMap) -> Option<String> {
     match from_header(headers) {
         Given::Password { user, .. } => Some(user),
@@ -172,7 +175,7 @@ pub(super) fn basic_user(headers: &HeaderMap) -> Option<String> {
     }
 }
 
-/// Standard base64 with or without padding.
+/// Decodes standard base64, with or without padding.
 fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len() / 4 * 3);
     let (mut bits, mut count) = (0u32, 0);

@@ -1,4 +1,4 @@
-//! `/data/process_continuous_queries`: has continuous queries run now, or as if it were another time.
+//! `/data/process_continuous_queries`: runs continuous queries on demand, optionally as of another time.
 
 use std::rc::Rc;
 
@@ -9,8 +9,8 @@ use super::{Head, Http, reply};
 use crate::error::ApiError;
 
 impl Http {
-    /// `db` and `name` choose (all, when they are empty), `time` is RFC 3339 or nanoseconds. The answer comes when they
-    /// have run; what failed is logged, counted and shown.
+    /// Runs the continuous queries selected by `db` and `name` (all if empty) and responds when they finish.
+    /// `time` is RFC 3339 or nanoseconds. Failures are logged, counted and reported.
     pub(super) async fn process_continuous_queries(
         self: &Rc<Self>,
         head: &Head,
@@ -18,7 +18,7 @@ impl Http {
         self.authorize_admin(head).await?;
         self.authorize_site(head, &head.parameters, self.config.http.auth_enabled)?;
         if !self.config.continuous_queries.enabled {
-            return Err(ApiError::new(501, "continuous queries are switched off"));
+            return Err(ApiError::new(501, "continuous queries are disabled"));
         }
         let parameters = &head.parameters;
         let time = match parameters.get("time") {

@@ -1,4 +1,4 @@
-//! What the server tells about itself: `/debug/vars` for agents, `/metrics` for Prometheus, per core.
+//! Monitoring endpoints: `/debug/vars` for agents, and `/metrics` with per-core values for Prometheus.
 
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -22,10 +22,10 @@ const REQUESTS_INTERVAL_MAX: Duration = Duration::from_secs(6 * 3600);
 const PROMETHEUS: http::HeaderValue =
     http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Nanoseconds, about, that a statistic takes to be written.
+/// Estimated time to format one statistic, in nanoseconds.
 const STATISTIC_NS: u64 = 2_000;
 
-/// A member of an object.
+/// Appends a statistic as a JSON object member.
 fn put_statistic(out: &mut String, statistic: &Statistic) {
     let text = |text: &str| Value::from(text).to_string();
     let _ = write!(out, "{}: {{\"name\":{},\"tags\":{{", text(&statistic.key), text(statistic.name));
@@ -44,7 +44,7 @@ impl Http {
         stats::of_all_cores(&self.cores).await
     }
 
-    /// InfluxDB's shape: a member per statistic with name, tags and values.
+    /// Serves statistics in InfluxDB's format: one member per statistic, with its name, tags and values.
     pub(super) async fn debug_vars(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         self.authorize_debug(head).await?;
         let cores = self.all_stats().await;
@@ -57,7 +57,7 @@ impl Http {
         });
         let tagged = stats::tagged(&self.cores).await;
         let of_shards = stats::shards::statistics(&self.cores, &self.config).await;
-        // There are some for every shard: each is written as it comes, a member a line.
+        // Every shard has statistics, so write them incrementally, one per line.
         let mut body = String::from("{\n");
         let _ = write!(body, "\"system\": {system},\n\"memstats\": {},\n", stats::memory());
         let pace = Pace::new();
@@ -89,7 +89,7 @@ impl Http {
         Ok(reply::whole(200, PROMETHEUS, text))
     }
 
-    /// Requests per user and address over some seconds. What is counted is what comes in meanwhile.
+    /// Counts requests per user and address over the next `seconds` seconds.
     pub(super) async fn debug_requests(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         self.authorize_debug(head).await?;
         let seconds = match head.parameters.get("seconds") {

@@ -1,7 +1,7 @@
-//! HTTP: the route table, and what every request goes through.
+//! The HTTP API: routing and the steps common to all requests.
 //!
-//! connection → head → route → rights → handler → common headers, CORS, gzip → access log. One [`Http`] per core; it
-//! ends with it.
+//! connection → head → route → authorization → handler → common headers, CORS → access log → gzip. Each core
+//! has its own [`Http`].
 
 mod access_log;
 pub mod auth;
@@ -46,18 +46,18 @@ use crate::write::{Owners, Writer};
 
 const NO_HOST: &str = "400 Bad Request: missing required Host header";
 
-/// Whole answers under this are sent as they are: compressing them costs more than it saves.
+/// Buffered responses smaller than this are not worth compressing.
 const GZIP_BYTES_MIN: u64 = 512;
 
-/// What the HTTP side of a core is made of.
+/// The HTTP service of one core.
 pub struct Http {
     pub cores: Cores,
     pub config: Rc<Config>,
     pub connections: Connections,
-    /// Bytes of request bodies and long URLs.
+    /// The memory pool for request bodies and long URLs.
     pub bodies: Pool,
     pub access_log: Option<AccessLog>,
-    /// Headers the configuration adds to every answer.
+    /// Configured headers that are added to every response.
     extra_headers: Vec<(HeaderName, HeaderValue)>,
     throttle: throttle::Throttle,
     pub credentials: Rc<Credentials>,
@@ -65,17 +65,17 @@ pub struct Http {
     watch: rejects::Watch,
     pub writer: Rc<Writer<Owners>>,
     pub executor: Executor,
-    /// When the process started: wall clock, ns.
+    /// Wall-clock time of startup, in nanoseconds.
     started_ns: i64,
 }
 
-/// One request, its body apart.
+/// A request without its body.
 pub(crate) struct Head {
     pub parts: Parts,
     pub parameters: Parameters,
     pub peer: Peer,
     pub request_id: HeaderValue,
-    /// Of a form in the body, once it was read.
+    /// The form fields from the body, once it has been read.
     pub form: OnceCell<Parameters>,
 }
 
@@ -84,17 +84,17 @@ impl Head {
         self.parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
-    /// The form in which the client wants its answer.
+    /// Returns the response format that the client requested.
     pub fn format(&self) -> encode::Format {
         match encode::Format::from_accept(self.header(header::ACCEPT)) {
-            // Of the address alone, as in InfluxDB.
+            // As in InfluxDB, `pretty` is read only from the URL.
             encode::Format::Json { .. } => encode::Format::Json { pretty: self.parameters.is_true("pretty") },
             other => other,
         }
     }
 }
 
-/// What answers a path.
+/// Identifies the handler for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Route {
     Options,
@@ -118,7 +118,7 @@ enum Route {
     ConsoleApi,
 }
 
-/// Path, methods, what answers.
+/// Path, methods and handler of each route.
 const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
@@ -179,7 +179,8 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<Answer>> {
 }
 
 impl Http {
-    /// `body_bytes_max` and `query_bytes_max`: this core's memory for request bodies and for queries.
+    /// Creates the service. `body_bytes_max` and `query_bytes_max` limit this core's memory for bodies and
+    /// queries.
     pub fn new(
         cores: Cores,
         config: Rc<Config>,
@@ -215,13 +216,14 @@ impl Http {
         }
     }
 
-    /// Serves a connection to its end. `place`: the queue it belongs to, by what it asked for last.
+    /// Serves a connection until it closes. Each request sets `priority`, which selects the connection's task
+    /// queue.
     pub async fn serve(self: &Rc<Self>, stream: BoxStream, place: &Cell<Priority>) {
         let peer = stream.peer();
         let served = self.connections.serve(stream, |peer, request| {
             match request.uri().path() {
                 "/query" | "/api/v1/prom/read" => place.set(Priority::Answer),
-                // Who looks at the server does not hold up its writes.
+                // Console requests must not delay writes.
                 path if path.starts_with(console::FOLDER) => place.set(Priority::Answer),
                 _ => place.set(Priority::Ingest),
             }
@@ -275,7 +277,7 @@ impl Http {
             500..=599 => counters::add(&counters.server_errors, 1),
             _ => {}
         }
-        // An open page asks every second.
+        // Console requests are not logged, because an open console polls every second.
         let is_page = head.parts.uri.path().starts_with(console::FOLDER) && !reply.status().is_client_error();
         if let Some(log) = self.access_log.as_ref().filter(|_| !is_page) {
             log.write(&self.config.http, &head, &reply, runtime.wall_ns(), took_ns);
@@ -318,10 +320,10 @@ impl Http {
             Route::ConsoleApi => self.console_api(head, body).await,
             Route::Moving => self.moving(head, body).await,
             Route::FluxOff => Err(ApiError::forbidden(
-                "Flux query service disabled. Flux is not part of this server: ask /query in InfluxQL.",
+                "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
             )),
             Route::V2Off => Err(ApiError::not_found(format!(
-                "{} is not served: of the API of InfluxDB 2 there is /api/v2/write",
+                "{} is not supported: the only InfluxDB 2 endpoint is /api/v2/write",
                 head.parts.uri.path()
             ))),
         }
@@ -339,14 +341,14 @@ impl Http {
     }
 }
 
-/// HTTP/1.1 asks for it.
+/// Returns whether the Host header, which HTTP/1.1 requires, is missing.
 fn lacks_host(parts: &Parts) -> bool {
     parts.version == http::Version::HTTP_11
         && parts.uri.authority().is_none()
         && !parts.headers.contains_key(header::HOST)
 }
 
-/// Whether an answer is to be compressed.
+/// Returns whether to compress the response.
 fn zips(headers: &HeaderMap, path: &str, reply: &Response<Answer>) -> bool {
     use tidemark_net::http1::answer_length;
     let accepts = headers

@@ -1,18 +1,18 @@
-//! `/move/…`: how programs that move data in and out speak to a server that runs. For administrators; bodies and answers are the
-//! bytes of the types they carry.
+//! `/move/…`: the API for the backup, restore, import and export tools. It requires an administrator. Request
+//! and response bodies use the binary codec.
 //!
 //! ```text
-//! GET  catalogue                                        the catalogue
-//! POST catalogue                                        a command → the id of what it made
-//! GET  room                                             bytes that the disk still takes
-//! GET  moment                                           everything acknowledged before this is with its owners: as of when
-//! GET  files?group=&shard=&clock=                       all that the shard has is in files now: who has them, and the manifest
-//! GET  file?group=&shard=&node=&name=&offset=&length=   bytes of one of them, by its number
-//! POST fields?group=&shard=&node=                       fields with the types wanted → with those that hold
-//! POST file?group=&shard=&node=&name=&offset=           a part of a TSM file
-//! POST file?group=&shard=&node=&name=                   all parts are there: the shard takes it beneath all it has
+//! GET  catalogue                                        returns the cluster metadata
+//! POST catalogue                                        applies a command, returns the new ID
+//! GET  room                                             returns the free disk space in bytes
+//! GET  moment                                           waits for replication, returns a backup point
+//! GET  files?group=&shard=&clock=                       flushes a shard, returns its node and manifest
+//! GET  file?group=&shard=&node=&name=&offset=&length=   returns a byte range of a file, by number
+//! POST fields?group=&shard=&node=                       proposes field types, returns those in effect
+//! POST file?group=&shard=&node=&name=&offset=           uploads part of a TSM file
+//! POST file?group=&shard=&node=&name=                   imports the file; existing points win
 //! ```
-//! `node` is an owner of the shard, this node or another one.
+//! `node` may be any owner of the shard.
 
 use std::rc::Rc;
 
@@ -43,7 +43,7 @@ fn malformed(Malformed(what): Malformed) -> ApiError {
 impl Http {
     pub(super) async fn moving(self: &Rc<Self>, head: &Head, body: RequestBody) -> Result<Response<Answer>> {
         if is_from_another_site(&head.parts.method, &head.parts.headers) {
-            return Err(ApiError::forbidden("no page of another website may move data"));
+            return Err(ApiError::forbidden("cross-site requests to /move are not allowed"));
         }
         self.authorize_admin(head).await?;
         let is_question = head.parts.method == Method::GET;
@@ -86,7 +86,7 @@ impl Http {
             | Command::SetPrivilege { .. }
             | Command::NoteContinuousQueryRuns { .. }
             | Command::CreateSubscription { .. } => {}
-            _ => return Err(ApiError::forbidden("this command is not for programs that move data")),
+            _ => return Err(ApiError::forbidden("this metadata command is not allowed through /move")),
         }
         let outcome = self.cores.propose(command).await.map_err(|error| match error {
             MetaError::Unavailable(_) => ApiError::overload(error.to_string()),
@@ -114,7 +114,7 @@ impl Http {
     async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
         match self.cores.call(core, CoreRequest::File(request)).await? {
             CoreReply::File(answer) => Ok(answer?),
-            _ => Err(ApiError::internal("BUG: a core answered another question")),
+            _ => Err(ApiError::internal("BUG: unexpected reply type from a core")),
         }
     }
 }
@@ -135,5 +135,5 @@ fn shard_of(head: &Head) -> Result<ShardRef> {
 
 fn number(head: &Head, name: &str) -> Result<u64> {
     let text = head.parameters.get(name);
-    text.parse().map_err(|_| ApiError::bad_request(format!("{name} is no number: {text}")))
+    text.parse().map_err(|_| ApiError::bad_request(format!("{name} is not a number: {text}")))
 }

@@ -13,7 +13,7 @@ use crate::influxql::Statement;
 use crate::meta::UserInfo;
 use crate::statement::executor::is_change;
 
-/// Only the console sends it: CORS lets no page of another website do so.
+/// Identifies the console. CORS prevents other sites from sending this header.
 const CONSOLE: HeaderName = HeaderName::from_static("x-tidemark-console");
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -21,7 +21,7 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FORWARDED: [HeaderName; 2] = [http::header::FORWARDED, HeaderName::from_static("x-forwarded-for")];
 
 impl Http {
-    /// Refuses changes to whom they are not open, whatever rights the user has. `user` is set only if
+    /// Rejects changes from read-only or cross-site requests, regardless of privileges. `user` is set only if
     /// credentials were verified.
     pub(super) fn authorize_changes(
         &self,
@@ -33,9 +33,7 @@ impl Http {
         let is_read_only = parameters.is_on(Safeguard::ReadOnly)?;
         let Some(change) = statements.iter().find(|statement| is_change(statement)) else { return Ok(()) };
         if is_read_only {
-            return Err(ApiError::forbidden(format!(
-                "readonly=true refuses what changes something: {change}"
-            )));
+            return Err(ApiError::forbidden(format!("statement not allowed with readonly=true: {change}")));
         }
         self.authorize_console_change(head)?;
         self.authorize_site(head, parameters, user.is_some())
@@ -54,22 +52,24 @@ impl Http {
             self.config.http.cross_site_changes || (is_authenticated && names_its_user(headers, parameters));
         if !is_open && is_from_another_site(&head.parts.method, headers) {
             return Err(ApiError::forbidden(
-                "a page of another website may not change anything; [http] cross-site-changes = true allows it",
+                "cross-site requests may not make changes; set [http] cross-site-changes = true to \
+                 allow them",
             ));
         }
         Ok(())
     }
 
-    /// Refuses what the console changes, where it only shows.
+    /// Rejects a change from the console if `console-read-only` is set.
     pub(super) fn authorize_console_change(&self, head: &Head) -> Result<(), ApiError> {
         match self.config.http.console_read_only && head.parts.headers.contains_key(CONSOLE) {
-            true => Err(ApiError::forbidden("the console changes nothing here: [http] console-read-only")),
+            true => Err(ApiError::forbidden("the console is read-only: [http] console-read-only")),
             false => Ok(()),
         }
     }
 }
 
-/// What a browser adds by itself is no such thing: it does for every page.
+/// Returns whether the request has explicit credentials. Basic does not count, because browsers add it
+/// automatically.
 fn names_its_user(headers: &HeaderMap, parameters: &Parameters) -> bool {
     let (scheme, _) = authorization(headers).unwrap_or_default();
     (!parameters.get("u").is_empty() && !parameters.get("p").is_empty())
@@ -105,7 +105,7 @@ pub(super) fn is_from_another_site(method: &Method, headers: &HeaderMap) -> bool
     }
 }
 
-/// Without the port.
+/// Strips the port from an authority.
 fn host_of(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
@@ -113,7 +113,7 @@ fn host_of(authority: &str) -> &str {
     }
 }
 
-/// Whether somebody passed a request on: who sent it may be anywhere.
+/// Returns whether a proxy forwarded the request, in which case the client may be remote.
 pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
     FORWARDED.iter().any(|name| headers.contains_key(name))
 }

@@ -1,4 +1,4 @@
-//! Parameters of a request: of the query string and of form bodies, percent-decoded.
+//! Percent-decoded request parameters, from the query string or a form body.
 
 use crate::error::ApiError;
 
@@ -20,7 +20,7 @@ impl Safeguard {
     }
 }
 
-/// In order of appearance; a form's come before those of the query string, so that they win.
+/// Parameters in order of appearance. Form fields precede the query string, so they take precedence.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Parameters(Vec<(String, String)>);
 
@@ -36,7 +36,7 @@ impl Parameters {
         Self(pairs.collect())
     }
 
-    /// The first value of a name; empty when there is none.
+    /// Returns the first value of `name`, or an empty string.
     pub fn get(&self, name: &str) -> &str {
         self.find(name).unwrap_or_default()
     }
@@ -45,7 +45,7 @@ impl Parameters {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether a name is given with the value "true".
+    /// Returns whether the first value of `name` is "true".
     pub fn is_true(&self, name: &str) -> bool {
         self.get(name) == "true"
     }
@@ -62,7 +62,7 @@ impl Parameters {
         })
     }
 
-    /// Puts others before these.
+    /// Inserts `others` at the front, so that they take precedence.
     pub fn prepend(&mut self, mut others: Self) {
         others.0.append(&mut self.0);
         self.0 = others.0;
@@ -77,7 +77,7 @@ impl Parameters {
     }
 }
 
-/// Whether two hex digits follow every percent sign.
+/// Returns whether two hex digits follow every percent sign.
 fn has_good_escapes(text: &str) -> bool {
     let is_good = |(at, _): (usize, &str)| {
         text.as_bytes().get(at + 1..at + 3).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
@@ -85,7 +85,7 @@ fn has_good_escapes(text: &str) -> bool {
     text.match_indices('%').all(is_good)
 }
 
-/// `%41` and `+`; what is not a good escape stands for itself, invalid UTF-8 becomes the replacement character.
+/// Decodes `%41` and `+`. Invalid escapes are left unchanged, and invalid UTF-8 becomes U+FFFD.
 pub fn decode(text: &str) -> String {
     if !text.bytes().any(|byte| byte == b'%' || byte == b'+') {
         return text.to_owned();

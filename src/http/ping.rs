@@ -1,4 +1,4 @@
-//! Whether the server is there, and whether it can do its work.
+//! Liveness and readiness endpoints.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use crate::cores::counters;
 use crate::error::ApiError;
 
 impl Http {
-    /// 204, or the version for `?verbose=true`.
+    /// Responds with 204, or with the version for `?verbose=true`.
     pub(super) async fn ping(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         counters::add(&self.cores.counters().ping_requests, 1);
         if self.config.http.ping_auth_enabled {
@@ -29,7 +29,7 @@ impl Http {
         Ok(reply::no_content())
     }
 
-    /// 200 while every core answers and can write.
+    /// Responds with 200 if every core is responsive and can write.
     pub(super) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
@@ -53,7 +53,7 @@ impl Http {
         Ok(reply::whole(status, JSON, body.to_string()))
     }
 
-    /// 200 when writes and reads are served; `for=write` and `for=read` ask for one.
+    /// Responds with 200 if the node can serve writes and reads. `for=write` or `for=read` checks only one.
     pub(super) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;

@@ -1,7 +1,8 @@
-//! Prometheus: `/api/v1/prom/write` and `/api/v1/prom/read`, protobuf under snappy.
+//! Prometheus remote write and read (`/api/v1/prom/write`, `/api/v1/prom/read`), in Snappy-compressed
+//! protobuf.
 //!
-//! A sample of a metric is a point of the measurement of its name: every label a tag (the name too, as InfluxDB has it),
-//! the value the float field `value`. A query reads that field of the series that its matchers choose.
+//! As in InfluxDB, each sample becomes a point in the measurement named after its metric. Every label,
+//! including the name, becomes a tag, and the value is stored in the float field `value`.
 
 mod message;
 
@@ -39,23 +40,22 @@ const NO_NAME: &str = "prom_metric_not_specified";
 
 const FIELD: &[u8] = b"value";
 
-/// Samples are written in pieces of about so many bytes.
+/// Approximate size of the batches in which samples are written.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Nanoseconds, about, that a series and its samples take until they are written.
+/// Estimated time to convert one series and its samples, in nanoseconds.
 const SERIES_NS: u64 = 1_000;
 
-/// The message of remote write 1.0, which `Content-Type` names if it names one.
+/// The message type of remote write 1.0, as named in `Content-Type`.
 const WRITE_REQUEST: &str = "prometheus.WriteRequest";
 
-/// Bytes of memory one sample or label of an answer takes, with room for its encoding.
+/// Memory per sample or label of a response, including its encoded form.
 const SAMPLE_BYTES: u64 = 48;
 
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/x-protobuf");
 
 impl Http {
-    /// Samples in, points stored. What Prometheus has and a float field cannot hold is left out and counted, as InfluxDB does: NaN,
-    /// infinities, native histograms.
+    /// Handles a remote write. As in InfluxDB, NaN, infinities and native histograms are dropped and counted.
     pub(super) async fn prometheus_write(
         self: &Rc<Self>,
         head: &Head,
@@ -79,7 +79,7 @@ impl Http {
         Ok(reply::no_content())
     }
 
-    /// Stores all samples that can be. A piece that fails does not stop the later ones.
+    /// Writes the samples in batches, continuing after a failed batch.
     async fn write_series(
         &self,
         head: &Head,
@@ -121,7 +121,7 @@ impl Http {
         written
     }
 
-    /// One query's series and samples.
+    /// Handles a remote read with a single query.
     pub(super) async fn prometheus_read(
         self: &Rc<Self>,
         head: &Head,
@@ -166,13 +166,13 @@ impl Http {
         Ok(reply)
     }
 
-    /// The body, decompressed. What it says its size is, is reserved before it is believed.
+    /// Decompresses the body, after reserving memory for its declared size.
     async fn snappy_body(&self, head: &Head, body: RequestBody) -> Result<(Bytes, Reservation), ApiError> {
         let compressed = self.body(head, body).await?;
         let bad = |error: snap::Error| ApiError::bad_request(error.to_string());
         let length = snap::raw::decompress_len(&compressed).map_err(bad)?;
         let limit = self.config.http.max_body_size.0;
-        // The message is about as large again as its bytes.
+        // The decoded message needs about as much memory again as its bytes.
         let needed = 2 * length as u64;
         if (limit > 0 && length as u64 > limit) || compressed.reserved() + needed > self.bodies.limit() {
             return Err(ApiError::body_too_large());
@@ -187,13 +187,13 @@ fn bad_message(error: prost::DecodeError) -> ApiError {
     ApiError::bad_request(error.to_string())
 }
 
-/// What became of all pieces of a request.
+/// The combined outcome of a request's batches.
 #[derive(Default)]
 struct Sum {
     written: u64,
     dropped: u64,
     reason: Option<String>,
-    /// The first error that leaves it open what was stored.
+    /// The first error other than a partial write. After it, the stored points are unknown.
     failure: Option<WriteError>,
 }
 
@@ -220,7 +220,7 @@ impl Sum {
     }
 }
 
-/// Remote write 2.0 is another message with the same headers; read as the first one it would be empty.
+/// Rejects remote write 2.0, which uses the same headers but would decode as an empty 1.0 message.
 fn check_message(content_type: &str) -> Result<(), ApiError> {
     let mut parameters = content_type.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
     let proto = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("proto"));
@@ -229,13 +229,14 @@ fn check_message(content_type: &str) -> Result<(), ApiError> {
         Some(other) => Err(ApiError::new(
             415,
             format!(
-                "{other} is not served: set `protobuf_message: {WRITE_REQUEST}` in the sender's remote_write"
+                "{other} is not supported: set `protobuf_message: {WRITE_REQUEST}` in the sender's \
+                 remote_write"
             ),
         )),
     }
 }
 
-/// The metric's name.
+/// Returns the metric name.
 fn name(labels: &[Label]) -> &str {
     labels.iter().rev().find(|label| label.name == NAME).map_or(NO_NAME, |label| &label.value)
 }
@@ -246,11 +247,11 @@ impl Label {
     }
 }
 
-/// What a matcher asks of a metric's name.
+/// A matcher on the metric name.
 enum NameMatcher {
-    /// Equal, or not.
+    /// The flag is true for `=` and false for `!=`.
     Text(String, bool),
-    /// Matching, or not.
+    /// The flag is true for `=~` and false for `!~`.
     Pattern(regex::bytes::Regex, bool),
 }
 
@@ -275,7 +276,8 @@ impl NameMatcher {
     }
 }
 
-/// The SELECT a query asks for, and what else it asks of the measurements' names: a metric is a measurement, whoever wrote it.
+/// Translates a query into a SELECT and filters on measurement names. Any measurement can be read as a
+/// metric.
 fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec<NameMatcher>), String> {
     let mut name = MeasurementName::Regex(Regex { pattern: ".*".to_owned() });
     let (mut conditions, mut names) = (Vec::new(), Vec::new());
@@ -286,7 +288,7 @@ fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec
             conditions.push(condition(matcher, kind)?);
             continue;
         }
-        // One of them says what is read at all; a name says it best.
+        // One name matcher determines the FROM clause. An exact name is preferred.
         match (kind, &name) {
             (MatcherKind::Equal, _) => name = MeasurementName::Name(matcher.value.clone()),
             (MatcherKind::Matches, MeasurementName::Regex(_)) => {
@@ -328,14 +330,14 @@ fn condition(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Expr, String> 
     })
 }
 
-/// Prometheus's patterns match whole values.
+/// Anchors a pattern, because Prometheus matches entire values.
 fn anchored(pattern: &str) -> Result<Regex, String> {
     let regex = Regex { pattern: format!("^(?:{pattern})$") };
     regex.compile()?;
     Ok(regex)
 }
 
-/// Gathers series as Prometheus has them, within the memory for bodies.
+/// Collects results as Prometheus series, reserving memory from the body pool.
 struct SeriesSink {
     names: Vec<NameMatcher>,
     room: Reservation,
@@ -373,7 +375,7 @@ impl ResultSink for SeriesSink {
     }
 }
 
-/// Tags a series has, and its measurement as the metric's name; sorted.
+/// Returns the sorted labels of a series: its tags, plus its measurement as the metric name.
 fn labels(series: &Series) -> Vec<Label> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let tags = series.tags.iter().filter(|(name, value)| !value.is_empty() && name != NAME.as_bytes());

@@ -1,9 +1,8 @@
-//! `/query`: statements in, results out while they are made.
+//! `/query`: executes statements and streams their results.
 //!
-//! parameters → who asks → parsed → rights → executed in the query queue → encoded → chunks. An answer that is done before
-//! it fills a buffer is sent whole. Statements up to the last one that changes something run even if the
-//! client hangs up. After that a hang-up ends the query: the connection drops the response, which drops what
-//! keeps the query going.
+//! parameters → authenticate → parse → authorize → execute in the query queue → encode → send. A response
+//! that fits in one buffer is not streamed. Statements up to the last one that makes a change run even if the
+//! client disconnects. After that, a disconnect drops the response, which cancels the query.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -28,23 +27,24 @@ use crate::runtime::{Priority, Runtime};
 use crate::statement::executor::{Asked, Executor, is_change};
 use crate::statement::privilege;
 
-/// Rows of a chunk unless the client says otherwise.
+/// The default `chunk_size`.
 const CHUNK_ROWS: usize = 10_000;
 
-/// Encoded bytes that are sent on before an answer is whole.
+/// Streaming starts once this many encoded bytes are ready.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Pieces of an answer waiting for the connection.
+/// Maximum response chunks queued for the connection.
 const PIECES_AHEAD: usize = 2;
 
-/// Bytes of a query's text up to which it is read in well under a millisecond.
+/// Queries up to this size parse in well under a millisecond, so they are parsed on the core.
 pub(super) const PARSED_HERE_MAX: usize = 32 << 10;
 
-/// Statements of a request that are short ones, unless they work for long themselves. Each is mostly done by other tasks: two thousand in
-/// a row kept writes waiting for turns three times as long until a request had worked enough by itself, a third of a second.
+/// After this many statements, a request counts as long-running. Statements mostly run in other tasks, so the
+/// request's own CPU time grows slowly: without this limit, 2,000 of them tripled write scheduling delays for
+/// a third of a second.
 const SHORT_STATEMENTS_MAX: usize = 16;
 
-/// Parameters of a long URL or form. An empty one takes 48 bytes of memory, which no pool accounts for.
+/// Maximum parameters in a long URL or form. Even an empty one takes 48 bytes, which no pool accounts for.
 const PARAMETERS_MAX: usize = 10_000;
 
 const TOO_MANY_LONG: &str = "too many long queries at once";
@@ -88,8 +88,8 @@ impl Http {
             false => None,
             true => self.authenticate_with(head, &parameters).await?,
         };
-        // A query that was sent from a file may begin with that file's mark. Blanks around it do not count, so that errors name
-        // the same characters as InfluxDB's.
+        // A query sent from a file may start with a byte order mark. Trim whitespace so that error positions
+        // match InfluxDB's.
         let text = parameters.get("q").trim_start_matches('\u{feff}').trim();
         if text.is_empty() {
             return Err(ApiError::bad_request("missing required parameter \"q\""));
@@ -122,7 +122,8 @@ impl Http {
         self.stream(statements, is_long, asked, options, cancellation).await
     }
 
-    /// A long text is read by the helper thread: it would hold this core's writes up for milliseconds.
+    /// Parses a query. A long one goes to the helper thread, because it would delay this core's writes by
+    /// milliseconds.
     async fn parsed(&self, text: &str, bound: Bound) -> Result<Query, ApiError> {
         let parsed = if text.len() <= PARSED_HERE_MAX {
             parse_query(text, &bound)
@@ -188,7 +189,7 @@ impl Http {
             };
             futures_lite::future::or(run, gone).await;
             if is_long {
-                // Where they were made: their hundreds of thousands of parts are that thread's memory.
+                // Free the many small allocations on the helper thread, which made them.
                 http.cores.runtime().offload(move || drop(statements)).await;
             }
         };
@@ -206,7 +207,7 @@ impl Http {
                 reply.headers_mut().insert(CONTENT_TYPE, content_type);
                 Ok(reply)
             }
-            Err(_) => Err(ApiError::internal("the query ended without an answer")),
+            Err(_) => Err(ApiError::internal("the query ended without a response")),
         }
     }
 
@@ -224,7 +225,7 @@ impl Http {
         self.cores.runtime().offload(parse).await.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))
     }
 
-    /// The parameters of a form; `None` when the body is none.
+    /// Reads the form parameters, or returns `None` if the body is not a form.
     pub(super) async fn form(&self, head: &Head, body: RequestBody) -> Result<Option<Parameters>, ApiError> {
         let content_type = head.header(CONTENT_TYPE);
         let kind = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
@@ -244,7 +245,7 @@ impl Http {
     }
 }
 
-/// The named parts of a multipart body, files among them.
+/// Returns the named parts of a multipart body, including files.
 fn multipart(body: &[u8], boundary: &str) -> Parameters {
     let mut parameters = Parameters::default();
     if boundary.is_empty() {
@@ -262,7 +263,7 @@ fn multipart(body: &[u8], boundary: &str) -> Parameters {
     parameters
 }
 
-/// Bound parameters out of a JSON object.
+/// Parses bound parameters from a JSON object.
 pub(super) fn bound(text: &str) -> Result<Bound, String> {
     if text.is_empty() {
         return Ok(Bound::new());
@@ -279,7 +280,7 @@ pub(super) fn bound(text: &str) -> Result<Bound, String> {
     Err(format!("json: cannot unmarshal {kind} into Go value of type map[string]interface {{}}"))
 }
 
-/// In Go's words where it is cut short, or no JSON from its first character.
+/// Formats a JSON error, matching Go's message for truncated input and for an invalid first character.
 fn json_error(text: &str, error: &serde_json::Error) -> String {
     let first = text.trim_start().chars().next().unwrap_or(' ');
     match (error.classify(), first) {
@@ -336,12 +337,12 @@ async fn run_statements(
         }
         match executor.execute(statement, asked, &mut sink).await {
             Ok(()) => sink.encoder.end_statement(None),
-            // `max-row-limit`: whatever follows would not be sent.
+            // `max-row-limit` was reached, so later results would not be sent.
             Err(QueryError::Aborted) if sink.encoder.is_full() => {
                 sink.encoder.end_statement(None);
                 break;
             }
-            // Nobody is left to tell.
+            // The client has disconnected.
             Err(QueryError::Aborted) => return,
             Err(error) => {
                 is_failed = true;
@@ -358,7 +359,7 @@ async fn run_statements(
     let _ = sink.pieces.send_async(Piece::Last(rest.into())).await;
 }
 
-/// `async=true`: errors are only logged.
+/// Runs statements for `async=true`. Results are discarded and errors are logged.
 async fn run_unseen(runtime: Runtime, executor: Executor, statements: Vec<ResolvedStatement>, asked: Asked) {
     for (id, statement) in statements.iter().enumerate() {
         if id == SHORT_STATEMENTS_MAX {
@@ -371,7 +372,7 @@ async fn run_unseen(runtime: Runtime, executor: Executor, statements: Vec<Resolv
     }
 }
 
-/// Encodes pieces and passes the bytes on.
+/// Encodes results and sends the bytes to the connection.
 struct EncodeSink {
     encoder: Encoder,
     pieces: flume::Sender<Piece>,
@@ -380,7 +381,7 @@ struct EncodeSink {
 }
 
 impl EncodeSink {
-    /// Sends what is ready if it is enough, or anyway.
+    /// Sends the encoded bytes if the buffer is full or `force` is set.
     async fn pass_on(&mut self, anyway: bool) -> QueryResult<()> {
         let ready = self.encoder.ready();
         if ready == 0 || (ready < BUFFER_BYTES && !anyway) {
@@ -413,11 +414,11 @@ impl ResultSink for EncodeSink {
     }
 }
 
-/// What follows the first piece. A query that ends without a last piece breaks the answer off.
+/// The response stream after its first chunk. It fails if the query ends without a last chunk.
 struct Pieces {
     receiver: flume::r#async::RecvStream<'static, Piece>,
     is_last: bool,
-    /// The query sees it go.
+    /// Dropping this cancels the query.
     _keep_going: flume::Sender<()>,
 }
 
@@ -434,7 +435,7 @@ impl Stream for Pieces {
                 self.is_last = true;
                 (!bytes.is_empty()).then_some(Ok(bytes))
             }
-            None => Some(Err(std::io::Error::other("the query ended before its answer"))),
+            None => Some(Err(std::io::Error::other("the query ended before its response was complete"))),
         })
     }
 }

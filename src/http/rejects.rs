@@ -1,5 +1,7 @@
-//! Refused lines of requests. They are kept as those of all listeners are ([`crate::write::rejects`]); what HTTP adds is that a long body
-//! is read while it comes in, so that nothing is left to look through: once lines for a database were refused, its bodies are read whole.
+//! Records rejected lines of HTTP writes in [`crate::write::rejects`].
+//!
+//! Long bodies are normally parsed as they stream in, which leaves no text to record. After a rejection,
+//! bodies for that database are therefore buffered for a while.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -12,18 +14,18 @@ use crate::runtime::Priority;
 use crate::write::rejects::is_refusal;
 use crate::write::{Senders, WriteError, WriteRequest, Written};
 
-/// So long after a refusal a database is watched: the long bodies for it are read whole.
+/// How long after a rejection a database's bodies are buffered.
 const WATCHED: Duration = Duration::from_secs(3600);
 
-/// A watch lasts so much longer than it must, and is begun anew when that has passed: all cores are told of it, and a flood of refusals
-/// must not become one of messages.
+/// Minimum time between renewals of a watch, which lasts this much longer to compensate. Each renewal is
+/// broadcast to all cores, so it must be rate-limited.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// Databases watched. Of more, refused lines are kept that come in short bodies.
+/// Maximum watched databases. For others, rejected lines are recorded only from short bodies.
 const DATABASES_MAX: usize = 1_000;
 
-/// The databases that had refused lines lately, each with the time (monotonic, ns) until which it is watched. All cores watch the same
-/// ones: the next body may come over any of them.
+/// Databases with recent rejections, and when each watch expires (monotonic ns). All cores watch the same
+/// databases, because the next body may arrive on any of them.
 #[derive(Default)]
 pub struct Watch(RefCell<HashMap<String, u64>>);
 
@@ -32,7 +34,8 @@ impl Watch {
         self.0.borrow().get(database).is_some_and(|until| now_ns < *until)
     }
 
-    /// Watches a database from now on. `false`: it is watched for long enough already, or too many are.
+    /// Starts or renews a watch. Returns `false` if it was renewed recently or too many databases are
+    /// watched.
     fn begin(&self, database: &str, now_ns: u64) -> bool {
         let mut databases = self.0.borrow_mut();
         let until = now_ns + WATCHED.as_nanos() as u64;
@@ -51,17 +54,17 @@ impl Watch {
 }
 
 impl Http {
-    /// Whether the bodies for a database have to be whole, because lines of others were refused.
+    /// Returns whether bodies for `database` must be buffered because of recent rejections.
     pub(super) fn wants_whole_bodies(&self, database: &str) -> bool {
         self.watch.covers(database, self.cores.runtime().monotonic_ns())
     }
 
-    /// Lines for a database were refused, here or on another core; whether that is news.
+    /// Watches `database` after a rejection on any core. Returns whether the watch was started or renewed.
     pub fn watch_rejects(&self, database: &str) -> bool {
         self.watch.begin(database, self.cores.runtime().monotonic_ns())
     }
 
-    /// Looks at how a write went. `body`: what is left of it.
+    /// Records the rejected lines of a write, if any. `body` is `None` if it was streamed.
     pub(super) fn note_rejects(
         &self,
         head: &Head,
@@ -81,7 +84,7 @@ impl Http {
     }
 }
 
-/// Address, and user if one is named.
+/// Returns the client's address and its username, if given.
 pub(super) fn senders(head: &Head) -> Senders {
     match head.parameters.get("u") {
         "" => Senders::one(&auth::basic_user(&head.parts.headers).unwrap_or_default(), head.peer),
@@ -107,7 +110,10 @@ mod tests {
         let (watch, hours) = (Watch::default(), 3_600_000_000_000);
         assert!((0..DATABASES_MAX).all(|at| watch.begin(&at.to_string(), 0)));
         assert!(!watch.begin("more", 1) && !watch.covers("more", 2) && watch.covers("0", 2));
-        assert!(watch.begin("0", hours), "a known one goes on");
-        assert!(watch.begin("more", 2 * hours) && watch.covers("0", 2 * hours), "what is over makes room");
+        assert!(watch.begin("0", hours), "an existing watch is renewed");
+        assert!(
+            watch.begin("more", 2 * hours) && watch.covers("0", 2 * hours),
+            "expired watches are evicted"
+        );
     }
 }

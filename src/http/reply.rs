@@ -1,4 +1,4 @@
-//! Answers: the headers every one of them has, errors in InfluxDB's form, ids of requests.
+//! Response helpers: common headers, InfluxDB-style errors and request IDs.
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
@@ -10,7 +10,7 @@ use crate::runtime::Runtime;
 
 pub use crate::INFLUXDB_VERSION;
 
-/// Bytes of an error's text in its header.
+/// Maximum length of the message in the `X-Influxdb-Error` header.
 const ERROR_HEADER_BYTES_MAX: usize = 1024;
 
 pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -22,7 +22,7 @@ const ERROR: HeaderName = HeaderName::from_static("x-influxdb-error");
 const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// An answer with a whole body.
+/// Builds a response with a buffered body.
 pub fn whole(status: u16, content_type: HeaderValue, body: impl Into<bytes::Bytes>) -> Response<Answer> {
     let mut reply = Response::new(Answer::whole(body));
     *reply.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -30,7 +30,7 @@ pub fn whole(status: u16, content_type: HeaderValue, body: impl Into<bytes::Byte
     reply
 }
 
-/// 204 without a body. `Content-Type` is there because InfluxDB's is.
+/// Builds a 204 response. It has a `Content-Type` to match InfluxDB.
 pub fn no_content() -> Response<Answer> {
     let mut reply = Response::new(Answer::empty());
     *reply.status_mut() = StatusCode::NO_CONTENT;
@@ -38,14 +38,15 @@ pub fn no_content() -> Response<Answer> {
     reply
 }
 
-/// An error in a line of text, as paths and methods nobody serves get it.
+/// Builds a plain-text error, as used for unknown paths and methods.
 pub fn text_error(status: u16, text: &'static str) -> Response<Answer> {
     let mut reply = whole(status, TEXT, text);
     reply.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     reply
 }
 
-/// An error in the form the client asks for, and its text in a header too. Only 401 has the realm instead.
+/// Builds an error in the requested format and repeats the message in a header. A 401 carries the realm
+/// instead.
 pub fn error(error: &ApiError, realm: &str, format: Format) -> Response<Answer> {
     let content_type = HeaderValue::from_static(format.content_type());
     let mut reply = whole(error.status, content_type, encode::refusal(format, &error.text));
@@ -59,7 +60,7 @@ pub fn error(error: &ApiError, realm: &str, format: Format) -> Response<Answer> 
         while !error.text.is_char_boundary(end) {
             end -= 1;
         }
-        // Line breaks cannot stand in a header.
+        // Headers cannot contain line breaks.
         let text = error.text[..end].replace(['\n', '\r'], " ");
         if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
             headers.insert(ERROR, value);
@@ -71,7 +72,7 @@ pub fn error(error: &ApiError, realm: &str, format: Format) -> Response<Answer> 
     reply
 }
 
-/// The headers of every answer.
+/// Adds the headers that every response has.
 pub fn add_common(headers: &mut HeaderMap, request_id: &HeaderValue) {
     headers.insert(REQUEST_ID, request_id.clone());
     headers.insert(X_REQUEST_ID, request_id.clone());
@@ -79,7 +80,7 @@ pub fn add_common(headers: &mut HeaderMap, request_id: &HeaderValue) {
     headers.insert(BUILD, HeaderValue::from_static("OSS"));
 }
 
-/// What lets a browser's page of another origin read the answer.
+/// Adds the CORS headers that let pages from `origin` read the response.
 pub fn add_cors(headers: &mut HeaderMap, origin: &HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     headers.insert(
@@ -99,7 +100,7 @@ pub fn add_cors(headers: &mut HeaderMap, origin: &HeaderValue) {
     );
 }
 
-/// The id a client gave its request, or a new one in the form of a version 1 UUID.
+/// Returns the client's request ID, or generates one formatted as a version 1 UUID.
 pub fn request_id(headers: &HeaderMap, runtime: &Runtime) -> HeaderValue {
     let given = headers.get(X_REQUEST_ID).or_else(|| headers.get(REQUEST_ID));
     if let Some(given) = given.filter(|given| !given.is_empty()) {

@@ -1,4 +1,4 @@
-//! Who sends how many requests, counted only while somebody asks.
+//! Per-client request counts for `/debug/requests`, collected only while such a request is running.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::cores::{Cores, SenderCount};
 use crate::runtime::Priority;
 
-/// Different senders kept while counting.
+/// Maximum distinct senders tracked.
 const SENDERS_MAX: usize = 10_000;
 
 /// One per core.
@@ -18,7 +18,7 @@ pub struct RequestTrack {
 }
 
 impl RequestTrack {
-    /// Counts one request, if anybody wants to know.
+    /// Counts a request if a tracking session is active.
     pub fn note(&self, who: impl FnOnce() -> String, is_write: bool) {
         if self.askers.get() == 0 {
             return;
@@ -32,7 +32,7 @@ impl RequestTrack {
         if is_write { count.0 += 1 } else { count.1 += 1 }
     }
 
-    /// Somebody begins to want to know, or ends; the counts so far.
+    /// Begins or ends a session, and returns the counts so far.
     pub fn count(&self, begin: bool) -> Vec<SenderCount> {
         let known = self.counts.borrow();
         let counts = known.iter().map(|(who, (writes, queries))| SenderCount {
@@ -51,7 +51,7 @@ impl RequestTrack {
     }
 }
 
-/// Counting on all cores; ends when it is dropped.
+/// A tracking session on all cores. Dropping it ends the session.
 pub struct Counting {
     cores: Cores,
     before: Vec<Vec<SenderCount>>,
@@ -67,7 +67,7 @@ impl Counting {
         counting
     }
 
-    /// What came in since it began.
+    /// Ends the session and returns the requests counted since it began.
     pub async fn end(mut self) -> BTreeMap<String, (u64, u64)> {
         let mut all = BTreeMap::<String, (u64, u64)>::new();
         self.is_ended = true;

@@ -1,6 +1,6 @@
-//! How many writes are worked on at a time, and how many may wait for that.
+//! Limits the number of concurrent and queued writes.
 //!
-//! The limits are the node's; each core keeps its share, rounded up.
+//! The limits are configured per node. Each core enforces its share, rounded up.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,15 +13,15 @@ use crate::error::ApiError;
 use crate::runtime::Runtime;
 
 pub struct Throttle {
-    /// Places of writes being worked on; none: no limit.
+    /// Permits for concurrent writes, or `None` for no limit.
     places: Option<Pool>,
     waiting_max: u64,
     waiting: Rc<Cell<u64>>,
     wait_max: Duration,
 }
 
-/// A place, given up when dropped.
-pub struct Place(#[expect(dead_code, reason = "held for its end")] Option<Reservation>);
+/// Permission to run one write, released on drop.
+pub struct Place(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
 
 struct Waiting(Rc<Cell<u64>>);
 
@@ -43,7 +43,7 @@ impl Throttle {
         }
     }
 
-    /// Waits for a place as long as that is allowed.
+    /// Waits for a permit. Fails if the queue is full or the wait times out.
     pub async fn enter(&self, runtime: &Runtime) -> Result<Place, ApiError> {
         let Some(places) = &self.places else { return Ok(Place(None)) };
         if let Ok(place) = places.try_reserve(1) {

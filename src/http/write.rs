@@ -1,4 +1,4 @@
-//! `/write` and `/api/v2/write`: parameters and a body in, durable points or the exact refusal out.
+//! `/write` and `/api/v2/write`. A success response means that the points are durable.
 
 use std::rc::Rc;
 
@@ -16,13 +16,13 @@ use crate::write::{Consistency, Early, Owners, WriteError, WriteRequest, Written
 /// Bytes of a body that `write-tracing` logs.
 const TRACED_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes from which a body is read while it comes in; a shorter one is mostly there at once.
+/// Bodies of at least this size are parsed as they stream in. Shorter ones usually arrive all at once.
 const EARLY_BYTES_MIN: u64 = 64 << 10;
 
 /// The parser keeps positions in 32 bits, whatever `max-body-size` allows.
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
 
-/// Where the points of a request go.
+/// The destination and precision of a write.
 pub(super) struct Target<'a> {
     pub database: &'a str,
     pub retention_policy: &'a str,
@@ -30,7 +30,7 @@ pub(super) struct Target<'a> {
 }
 
 impl Http {
-    /// 1.x: `db`, `rp`, `precision`, `consistency`.
+    /// Handles a 1.x write, with the parameters `db`, `rp`, `precision` and `consistency`.
     pub(super) async fn write(
         self: &Rc<Self>,
         head: &Head,
@@ -42,7 +42,8 @@ impl Http {
         let user = self.authenticate(head).await?;
         let parameters = &head.parameters;
         let precision = match parameters.get("precision") {
-            // A client library that does not convert its timestamps says so, and InfluxDB does not listen.
+            // InfluxDB treats these as nanoseconds, and a client library that sends them leaves its
+            // timestamps unconverted.
             "us" | "µ" => Some(Precision::Nanosecond),
             token => Precision::from_token(token),
         };
@@ -55,7 +56,7 @@ impl Http {
         self.write_to(head, target, user, body).await
     }
 
-    /// 2.x: `bucket` is `database/policy`.
+    /// Handles a 2.x write, where `bucket` is `database/policy`.
     pub(super) async fn write_v2(
         self: &Rc<Self>,
         head: &Head,
@@ -130,8 +131,8 @@ impl Http {
         written.map(|()| reply::no_content())
     }
 
-    /// Checks in InfluxDB's order: the database, the right, the consistency. Who asks was checked before anything else: which
-    /// databases there are is for users only.
+    /// Checks the database, privilege and consistency level, in InfluxDB's order. Authenticate first, so that
+    /// anonymous clients cannot discover which databases exist.
     pub(super) async fn authorized_target(
         &self,
         head: &Head,
@@ -143,7 +144,7 @@ impl Http {
             return Err(WriteError::DatabaseRequired.into());
         }
         if self.cores.view().current().retention_policy(database, policy).is_none() {
-            // Another node may have made it just now.
+            // Another node may have just created it.
             self.cores.catch_up().await;
         }
         if self.cores.view().current().database(database).is_none() {
@@ -166,13 +167,14 @@ impl Http {
             precision: target.precision,
             consistency,
             now: self.cores.runtime().wall_ns(),
-            // Numbers that end in `u`: official builds of InfluxDB refuse them, and exports have them.
+            // Official InfluxDB builds reject integers with a `u` suffix, but exports contain them.
             unsigned: head.parameters.is_true("unsigned"),
             validate_keys: self.config.data.validate_keys,
         }
     }
 
-    /// Reads a body while it comes in; the outer error is one of the body, of which nothing is stored then.
+    /// Parses a body as it streams in. The outer error means that reading the body failed and nothing was
+    /// stored.
     async fn write_early(
         &self,
         head: &Head,
@@ -211,14 +213,14 @@ impl Http {
         }
     }
 
-    /// The whole body, decompressed. It waits for room as long as a write may take.
+    /// Reads and decompresses the whole body, waiting for memory up to the write timeout.
     pub(super) async fn body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
         let (limit, reservation) = self.reserve(head).await?;
         let collected = body.collect(Encoding::of(&head.parts.headers), limit, reservation).await;
         Ok(collected.inspect_err(|error| self.note_refusal(error))?)
     }
 
-    /// How long a body may be, and room for it.
+    /// Returns the body's size limit and its initial memory reservation.
     async fn reserve(&self, head: &Head) -> Result<(u64, Reservation), ApiError> {
         if lacks_length(&head.parts) {
             return Err(ApiError::new(411, "Length Required"));
@@ -236,7 +238,7 @@ impl Http {
             Some(reserved) => Ok((limit, reserved.inspect_err(|_| refused())?)),
             None => {
                 refused();
-                Err(ApiError::overload("timed out waiting for room for the request's body"))
+                Err(ApiError::overload("timed out waiting for memory for the request body"))
             }
         }
     }

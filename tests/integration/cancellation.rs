@@ -1,4 +1,4 @@
-//! A query that is killed, whose client is gone, or whose time is over ends in whatever phase it is, on every core.
+//! A query stops in any phase and on every core when it is killed, times out or loses its client.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use crate::support::{Client, Node, encode, wait_until};
 
-/// A query has come to its phase after this.
+/// Time for a query to reach the phase under test.
 const INTO_THE_PHASE: Duration = Duration::from_millis(300);
 
-/// What a node that has nothing to do may take of a CPU in [`IDLE_WINDOW`].
+/// Maximum CPU time that an idle node uses in [`IDLE_WINDOW`].
 const IDLE_CPU: Duration = Duration::from_millis(50);
 const IDLE_WINDOW: Duration = Duration::from_millis(250);
 
-/// How a query is ended.
+/// How a query is cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Kill,
@@ -42,7 +42,7 @@ fn prepared(configuration: &str) -> Node {
     node
 }
 
-/// 600 times a or b, as the number says.
+/// Returns 600 pseudorandom `a` and `b` characters, seeded by `number`.
 fn unlike(number: u64) -> String {
     let mut state = number;
     let words = std::iter::repeat_with(|| {
@@ -56,17 +56,17 @@ fn unlike(number: u64) -> String {
     bits.take(600).map(|bit| if bit == 0 { 'a' } else { 'b' }).collect()
 }
 
-/// Lists all series of `tagged`, after milliseconds for each.
+/// Returns a query that lists all series of `tagged` and spends milliseconds on each.
 fn listing() -> String {
-    // None matches; no letter that a value lacks tells so at once.
+    // No value matches, and there is no required literal that would let the regex fail early.
     let differs = (500..503).map(|length| format!("t !~ /[ab]*a[ab]{{{length}}}[c-z]/"));
     format!("SHOW SERIES FROM tagged WHERE {}", differs.collect::<Vec<_>>().join(" AND "))
 }
 
-/// A statement for each phase that is busy with it for minutes.
+/// Returns, for each phase, a statement that spends minutes in it.
 fn statements() -> Vec<(&'static str, String)> {
     let times = |source: &str, count: usize| vec![source; count].join(", ");
-    // No row matches, and to see that takes a step per state and byte.
+    // No row matches, and finding that out takes one step per regex state and byte.
     let pattern = "[ab]*a[ab]{500}[c-z]";
     vec![
         ("listing", listing()),
@@ -78,7 +78,7 @@ fn statements() -> Vec<(&'static str, String)> {
              GROUP BY time(100ms) FILL(previous)"
                 .to_owned(),
         ),
-        // Nobody reads the answer.
+        // The client never reads the response.
         ("encoding", format!("SELECT v FROM {}", times("m", 1_000))),
     ]
 }
@@ -111,8 +111,8 @@ fn check(node: &Node, phase: &str, statement: &str, how: End) {
     )
     .expect("sent");
     if how == End::Timeout {
-        // On a busy machine that may be before anybody sees it listed.
-        wait_until(&format!("{phase}: its time is over"), || timeouts() > timeouts_before);
+        // On a busy machine, the query may time out before SHOW QUERIES lists it.
+        wait_until(&format!("{phase}: the query times out"), || timeouts() > timeouts_before);
     } else {
         let mut ids = Vec::new();
         wait_until(&format!("{phase}: the query is listed"), || {
@@ -126,7 +126,7 @@ fn check(node: &Node, phase: &str, statement: &str, how: End) {
         }
     }
     wait_until(&format!("{phase}, {how:?}: the query is gone"), || running(&client).is_empty());
-    wait_until(&format!("{phase}, {how:?}: no core goes on with it"), || is_idle(node));
+    wait_until(&format!("{phase}, {how:?}: all cores are idle"), || is_idle(node));
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn queries_whose_time_is_over_end_in_every_phase_on_every_core() {
     }
 }
 
-/// Memory each core holds for queries.
+/// Returns each core's query memory usage.
 fn query_bytes(client: &Client) -> Vec<u64> {
     let metrics = client.request("GET", "/metrics", &[], b"").body;
     let lines = metrics.lines().filter_map(|line| line.strip_prefix("tidemark_query_pool_bytes"));

@@ -148,7 +148,7 @@ fn a_request_that_only_reads_changes_nothing() {
     let node = Node::start("");
     let client = node.client();
     let refused = ask(&client, &[], "readonly=true", "SHOW DATABASES; CREATE DATABASE db");
-    let text = r#"{"error":"readonly=true refuses what changes something: CREATE DATABASE db"}"#;
+    let text = r#"{"error":"statement not allowed with readonly=true: CREATE DATABASE db"}"#;
     assert_eq!((refused.status, refused.body.trim_end()), (403, text));
     assert_eq!(ask(&client, &[], "readonly=true", "SHOW DATABASES").status, 200);
     assert_eq!(client.query("", "SHOW DATABASES").matches("db").count(), 0);

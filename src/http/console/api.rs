@@ -1,4 +1,4 @@
-//! What the page asks beside `/query` and `/write`, under `/ui/api/`. It belongs to the page and may change with it.
+//! The console's private API under `/ui/api/`. It may change along with the console.
 
 use std::rc::Rc;
 
@@ -38,14 +38,15 @@ impl Http {
             "warnings" => Topic::Warnings,
             "statements" => Topic::Statements,
             "queries" => Topic::Queries,
-            _ => return Err(ApiError::not_found(format!("the console has no {name}"))),
+            _ => return Err(ApiError::not_found(format!("unknown console endpoint: {name}"))),
         };
         self.authorize_topic(topic, user.as_ref())?;
         let data = self.cores.view().current();
         Ok(reply::whole(200, JSON, self.executor.reports().of_all_nodes(&data, topic).await))
     }
 
-    /// How the nodes are is for every user, as `/metrics` is; what others ask is for administrators.
+    /// Allows every user to read node health, like `/metrics`. Other topics reveal queries and require an
+    /// administrator.
     fn authorize_topic(&self, topic: Topic, user: Option<&UserInfo>) -> Result<(), ApiError> {
         let may = match user {
             None => !self.config.http.auth_enabled,
@@ -54,7 +55,7 @@ impl Http {
         if may { Ok(()) } else { Err(ApiError::forbidden("error authorizing admin access")) }
     }
 
-    /// Who asks, and what the page may offer.
+    /// Describes the current user and the features available to them.
     fn me(&self, user: Option<&UserInfo>) -> Value {
         let data = self.cores.view().current();
         let has_users = self.config.http.auth_enabled;
@@ -68,7 +69,7 @@ impl Http {
             "admin": user.map_or(!has_users, |user| user.admin),
             "databases": databases,
             "users": has_users,
-            // Until there is one, nothing else can be done.
+            // Nothing else is allowed until an administrator exists.
             "wantsAdmin": has_users && !data.has_admin(),
             "readOnly": self.config.http.console_read_only,
             "version": env!("CARGO_PKG_VERSION"),

@@ -1,7 +1,8 @@
-//! The console: a page for browsers that the server brings along, under `/ui/`.
+//! The embedded web console, served under `/ui/`.
 //!
-//! Its sources lie in `app/`, what they are built to in `dist/`, which is committed: building the server takes no Node.js. The
-//! files are open to all, as they name nothing; what the page shows it asks for with its user's rights.
+//! The sources are in `app/`. The build output in `dist/` is committed, so building the server does not need
+//! Node.js. The static files are public because they contain no data. The console fetches data with its
+//! user's privileges.
 
 mod api;
 mod parse;
@@ -13,15 +14,15 @@ use tidemark_net::http1::Answer;
 use super::{Head, Http, reply};
 use crate::error::ApiError;
 
-/// Where the page and all that belongs to it lies.
+/// The URL prefix of the console.
 pub const FOLDER: &str = "/ui/";
 
 pub use api::FOLDER as API;
 
-/// Nothing but the page's own files runs, and it speaks to nobody but this server.
+/// The Content Security Policy. It allows only the console's own files and connections to this server.
 const POLICY: HeaderValue = HeaderValue::from_static(
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; \
-     form-action 'none'; frame-ancestors 'none'",
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
+     base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
 
 struct File {
@@ -44,7 +45,7 @@ macro_rules! file {
     };
 }
 
-/// The page itself is first.
+/// The index page must come first.
 static FILES: [File; 6] = [
     file!("index.html", "text/html; charset=utf-8"),
     file!("start.js", "text/javascript; charset=utf-8"),
@@ -54,7 +55,8 @@ static FILES: [File; 6] = [
     file!("licences.txt", "text/plain; charset=utf-8"),
 ];
 
-/// Whether a path is the console's. `/` is for browsers only: for all others there is nothing, as in InfluxDB.
+/// Returns whether the console serves `path`. `/` is served only to browsers; other clients get 404, as in
+/// InfluxDB.
 pub fn serves(path: &str, headers: &HeaderMap) -> bool {
     let accepts = |kind| {
         let value = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
@@ -75,11 +77,11 @@ impl Http {
     pub(super) fn console_file(&self, head: &Head) -> Result<Response<Answer>, ApiError> {
         let path = head.parts.uri.path();
         let Some(name) = path.strip_prefix(FOLDER) else {
-            // Relative: a proxy may have added a path.
+            // The redirect is relative because a proxy may have added a path prefix.
             return Ok(moved("ui/"));
         };
         let file = FILES.iter().find(|file| file.name == name).or((name.is_empty()).then_some(&FILES[0]));
-        let file = file.ok_or_else(|| ApiError::not_found(format!("the console has no {name}")))?;
+        let file = file.ok_or_else(|| ApiError::not_found(format!("unknown console file: {name}")))?;
         Ok(answer(file, &head.parts.headers))
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct Description {
     has_secret: bool,
     /// The first measurement that a SELECT reads, as InfluxQL.
     source: Option<String>,
-    /// The time range that the rows span, in ms. A side is `None` if only the rows can tell.
+    /// The time range of the rows, in ms. A bound is `None` if the query does not determine it.
     from: Option<i64>,
     to: Option<i64>,
 }

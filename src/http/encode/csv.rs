@@ -1,7 +1,8 @@
 //! CSV: a header per statement, then `name,tags,values…` per row.
 //!
-//! Spreadsheets guess what a field is. For them texts that they would take for something else have an apostrophe in front, times
-//! are dates that they know, and a byte-order mark says that the texts are UTF-8.
+//! Spreadsheets guess the type of each field. In spreadsheet mode, strings that they would misinterpret are
+//! prefixed with an apostrophe, times use a date format that they recognize, and a byte order mark declares
+//! UTF-8.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -118,7 +119,7 @@ impl CsvEncoder {
     }
 }
 
-/// The text, behind an apostrophe where a spreadsheet would take it for something else.
+/// Prefixes `text` with an apostrophe if a spreadsheet would misinterpret it.
 fn guarded(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
     if options.is_for_spreadsheet && (is_formula(text) || is_figure(text)) {
         Cow::Owned([b"'", text].concat())
@@ -131,8 +132,8 @@ fn is_formula(text: &[u8]) -> bool {
     matches!(text.first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r'))
 }
 
-/// Whether it may be a number, a date or a time: `007` would lose its zeros, `16.10` its end, a long number its last digits.
-/// Addresses of four numbers stay what they are.
+/// Returns whether `text` could be read as a number, date or time. A spreadsheet would drop digits from
+/// `007`, `16.10` or a long number. IPv4 addresses are safe.
 fn is_figure(text: &[u8]) -> bool {
     let is_address = text.split(|byte| *byte == b'.').count() == 4
         && text.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.');
@@ -155,12 +156,12 @@ fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
             out.extend_from_slice(itoa::Buffer::new().format(values[row]).as_bytes())
         }
         ColumnData::Boolean(values) => out.extend_from_slice(if values[row] { b"true" } else { b"false" }),
-        // Texts are written where it is known who reads them.
+        // The caller writes strings, because their escaping depends on the options.
         ColumnData::String(_) => {}
     }
 }
 
-/// A field, quoted where Go's writer quotes it.
+/// Appends a field, quoting it as Go's CSV writer does.
 pub(super) fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     let quoted = text == b"\\."
         || matches!(text.first(), Some(b' ' | b'\t'))

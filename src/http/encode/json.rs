@@ -13,12 +13,12 @@ pub struct JsonEncoder {
     options: Options,
     pub(super) out: Vec<u8>,
     indenter: Option<Indenter>,
-    /// A statement has been begun; its id.
+    /// The ID of the statement in progress.
     statement: Option<u64>,
     statements: usize,
-    /// Where the statement begins in `out`, while none of it has been taken.
+    /// The statement's offset in `out`, as long as none of its output has been sent.
     statement_at: Option<usize>,
-    /// The series being written: name and tags, and rows of the current document.
+    /// The series being written, with its row count in the current document.
     open: Option<Open>,
     /// Series written in the current result object.
     series_written: usize,
@@ -57,7 +57,7 @@ impl JsonEncoder {
         self.begin_result(id);
     }
 
-    /// Opens a result object, and with it the document when every result has its own.
+    /// Opens a result object, and also a document if this is the first result or the response is chunked.
     fn begin_result(&mut self, id: u64) {
         if self.is_chunked() || self.statements == 0 {
             self.out.extend_from_slice(b"{\"results\":[");
@@ -144,7 +144,7 @@ impl JsonEncoder {
         }
     }
 
-    /// Rows of the series at hand are missing.
+    /// Marks the current series as truncated.
     pub fn mark_cut(&mut self) {
         if let Some(open) = &mut self.open {
             open.truncated = true;
@@ -195,7 +195,7 @@ impl JsonEncoder {
 
     fn rows(&mut self, series: &Series, from: usize, to: usize) {
         let mut begun = self.open.as_ref().is_some_and(|open| open.rows > 0);
-        // Rows come from typed columns: the type is decided per cell by one match on the column.
+        // Columns are typed, so each cell needs only one match on its column.
         for row in from..to {
             self.out.extend_from_slice(if begun { b",[" } else { b",\"values\":[[" });
             begun = true;
@@ -263,7 +263,7 @@ impl JsonEncoder {
             && !self.is_chunked()
             && let Some(at) = self.statement_at
         {
-            // A failed statement answers with its error alone, as long as nothing of it has been sent.
+            // A failed statement returns only its error, unless some of its output was already sent.
             self.out.truncate(at);
             self.open = None;
             self.messages.clear();
@@ -291,7 +291,7 @@ impl JsonEncoder {
     }
 
     pub fn take(&mut self) -> Vec<u8> {
-        // What is sent cannot be taken back.
+        // Output that has been sent can no longer be replaced by an error.
         self.statement_at = None;
         let bytes = std::mem::take(&mut self.out);
         match &mut self.indenter {
@@ -326,13 +326,14 @@ fn put_unsigned(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-/// Go's shortest form: plain digits, with an exponent below 1e-6 and from 1e21 on; what is no number is null.
+/// Appends a float in Go's shortest form, with an exponent below 1e-6 and from 1e21. NaN and infinities
+/// become `null`.
 pub fn put_float(out: &mut Vec<u8>, value: f64) {
     if !value.is_finite() {
         out.extend_from_slice(b"null");
         return;
     }
-    // Most floats of gauges are small whole numbers.
+    // Fast path: most gauge values are small integers.
     if value == value.trunc()
         && value.abs() < 9_007_199_254_740_992.0
         && (value != 0.0 || value.is_sign_positive())
@@ -345,7 +346,7 @@ pub fn put_float(out: &mut Vec<u8>, value: f64) {
     put_go_float(out, value, exponential);
 }
 
-/// The shortest digits of a finite float, plain or with an exponent.
+/// Appends the shortest representation of a finite float, with or without an exponent.
 pub fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value);
@@ -366,7 +367,7 @@ pub fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
     let mut digits: Vec<u8> = Vec::with_capacity(24);
     digits.extend_from_slice(whole.as_bytes());
     digits.extend_from_slice(fraction.as_bytes());
-    // Digits with the point after the first `point` of them.
+    // The decimal point follows the first `point` digits.
     let mut point = whole.len() as i32 + exponent;
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
     digits.drain(..zeros);
@@ -409,7 +410,8 @@ pub fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
     out.extend_from_slice(&digits[point..]);
 }
 
-/// A string with what Go escapes: control characters, quotes, HTML's characters, line separators, bad UTF-8.
+/// Appends a string, escaped as in Go: control characters, quotes, HTML characters, line separators and
+/// invalid UTF-8.
 pub fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.iter().all(|byte| IS_PLAIN[*byte as usize]) {
         out.reserve(bytes.len() + 2);
@@ -421,7 +423,7 @@ pub fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     put_escaped(out, bytes);
 }
 
-/// The bytes that stand for themselves wherever they are: ASCII without what Go escapes.
+/// Marks the ASCII bytes that never need escaping.
 const IS_PLAIN: [bool; 256] = {
     let mut plain = [false; 256];
     let mut byte = 0x20;
@@ -479,7 +481,7 @@ fn put_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
 }
 
-/// Compact JSON to JSON with an indent of four blanks, piece by piece.
+/// Incrementally pretty-prints compact JSON with an indent of four spaces.
 #[derive(Debug, Default)]
 struct Indenter {
     depth: usize,

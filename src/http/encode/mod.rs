@@ -1,8 +1,7 @@
-//! Statement results to bytes: JSON as Go's encoder writes it, CSV, MessagePack. Streamed: an [`Encoder`] takes pieces
-//! and gives the bytes it has so far.
+//! Streaming encoders for statement results: JSON (matching Go's encoder), CSV and MessagePack.
 //!
-//! Unchunked, a statement's pieces of one series become one series. Chunked, every series, and every `chunk_size` rows
-//! of one, are a document of their own, marked `partial` while more follow.
+//! In an unchunked response, consecutive parts of a series are joined. In a chunked response, each series, or
+//! each `chunk_size` rows of it, forms its own document, marked `partial` if more follow.
 
 pub mod csv;
 pub mod json;
@@ -11,7 +10,7 @@ pub mod time;
 
 use crate::query::result::Series;
 
-/// How an answer is written.
+/// The format of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     Json { pretty: bool },
@@ -20,7 +19,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// The first acceptable one of an `Accept` header; JSON when there is none.
+    /// Returns the first supported format in an `Accept` header, or JSON if there is none.
     pub fn from_accept(accept: &str) -> Self {
         for item in accept.split(',') {
             match item.split(';').next().unwrap_or_default().trim() {
@@ -42,15 +41,15 @@ impl Format {
     }
 }
 
-/// The unit of times; without one they are RFC 3339 text.
+/// The unit of timestamps. Without an epoch, they are RFC 3339 strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Epoch {
-    /// Nanoseconds of the unit.
+    /// The unit in nanoseconds.
     pub unit: i64,
 }
 
 impl Epoch {
-    /// From the `epoch` parameter: any unknown text means nanoseconds, none means text.
+    /// Parses the `epoch` parameter. An unknown value means nanoseconds, and an empty one returns `None`.
     pub fn from_parameter(epoch: &str) -> Option<Self> {
         let unit = match epoch {
             "" => return None,
@@ -65,7 +64,7 @@ impl Epoch {
     }
 }
 
-/// The answer to a request that is refused.
+/// Encodes the body of an error response.
 pub fn refusal(format: Format, text: &str) -> Vec<u8> {
     let mut out = Vec::new();
     match format {
@@ -92,11 +91,11 @@ pub fn refusal(format: Format, text: &str) -> Vec<u8> {
 pub struct Options {
     pub format: Format,
     pub epoch: Option<Epoch>,
-    /// Rows of a chunk; `None`: not chunked.
+    /// Rows per chunk, or `None` if the response is not chunked.
     pub chunk_size: Option<usize>,
-    /// Most rows of an unchunked answer; 0 is no limit.
+    /// Maximum rows in an unchunked response, or 0 for no limit.
     pub row_max: usize,
-    /// CSV that a spreadsheet opens, see [`csv`].
+    /// Enables spreadsheet mode. See [`csv`].
     pub is_for_spreadsheet: bool,
 }
 
@@ -107,7 +106,7 @@ impl Default for Options {
     }
 }
 
-/// One answer being written. One per request.
+/// Encodes one response.
 #[derive(Debug)]
 pub struct Encoder {
     writer: Writer,
@@ -141,7 +140,7 @@ impl Encoder {
         }
     }
 
-    /// Rows beyond the limit are left out, and their series says so.
+    /// Encodes rows of a series. Rows beyond the limit are dropped, and the series is marked partial.
     pub fn series(&mut self, series: &Series) {
         if self.is_full() || series.rows() == 0 && series.columns.is_empty() {
             return;
@@ -174,7 +173,7 @@ impl Encoder {
         }
     }
 
-    /// No more statements.
+    /// Ends the response after the last statement.
     pub fn finish(&mut self) {
         match &mut self.writer {
             Writer::Json(encoder) => encoder.finish(),
@@ -183,7 +182,7 @@ impl Encoder {
         }
     }
 
-    /// Bytes ready to be sent and not yet taken.
+    /// Returns the number of bytes that are ready to send.
     pub fn ready(&self) -> usize {
         match &self.writer {
             Writer::Json(encoder) => encoder.out.len(),
@@ -192,7 +191,7 @@ impl Encoder {
         }
     }
 
-    /// Bytes that cannot be sent yet, because the length of what they stand in is not known.
+    /// Returns the number of bytes that cannot be sent until the length of their enclosing array is known.
     pub fn held_bytes(&self) -> u64 {
         match &self.writer {
             Writer::Json(_) | Writer::Csv(_) => 0,
@@ -200,7 +199,7 @@ impl Encoder {
         }
     }
 
-    /// Takes the bytes so far.
+    /// Removes and returns the bytes that are ready to send.
     pub fn take(&mut self) -> Vec<u8> {
         match &mut self.writer {
             Writer::Json(encoder) => encoder.take(),
@@ -209,7 +208,7 @@ impl Encoder {
         }
     }
 
-    /// Whether there are as many rows as there may be: what follows is not written.
+    /// Returns whether the row limit has been reached. Further rows are dropped.
     pub fn is_full(&self) -> bool {
         self.rows_left == Some(0)
     }
@@ -224,7 +223,7 @@ impl Writer {
         }
     }
 
-    /// Rows of the last series are missing.
+    /// Marks the last series as truncated.
     fn mark_cut(&mut self) {
         match self {
             Self::Json(encoder) => encoder.mark_cut(),

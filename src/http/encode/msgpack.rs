@@ -1,7 +1,8 @@
-//! MessagePack: the tree of the JSON answer, times as extension 5 (seconds and nanoseconds).
+//! MessagePack, with the same structure as the JSON response. Times use extension type 5 (seconds and
+//! nanoseconds).
 //!
-//! Arrays come with their length first, which is not known while streaming: a document is held until it is whole. A
-//! chunked answer's documents are the chunks. A result with an error is its error alone.
+//! Arrays are prefixed with their length, so each document is buffered until it is complete. In a chunked
+//! response, each chunk is a document. A failed result contains only its error.
 
 use tidemark_engine::model::{Column, ColumnData};
 
@@ -17,11 +18,11 @@ pub struct MessagePackEncoder {
     statement: u64,
     series: Vec<Held>,
     messages: Vec<(String, String)>,
-    /// Of the document that is not whole.
+    /// Size of the incomplete document.
     held_bytes: u64,
 }
 
-/// A series of the current result: its head, and its rows as bytes.
+/// A buffered series of the current result, with its encoded rows.
 #[derive(Debug)]
 struct Held {
     head: Series,
@@ -109,7 +110,7 @@ impl MessagePackEncoder {
         }
     }
 
-    /// Rows of the last series are missing.
+    /// Marks the last series as truncated.
     pub fn mark_cut(&mut self) {
         if let Some(held) = self.series.last_mut() {
             held.partial = true;
@@ -117,7 +118,7 @@ impl MessagePackEncoder {
     }
 
     pub fn end_statement(&mut self, error: Option<&str>) {
-        // Of a chunked answer, what there was before the error is part of it.
+        // A chunked response keeps the rows that preceded the error.
         if error.is_some() && self.options.chunk_size.is_some() && !self.series.is_empty() {
             self.end_result(true, None);
             self.document();
@@ -160,7 +161,7 @@ impl MessagePackEncoder {
                 put_str(&mut out, text.as_bytes());
             }
         }
-        // Without rows an empty list.
+        // A result without rows has an empty list.
         put_str(&mut out, b"series");
         put_array(&mut out, series.len() as u32);
         for held in series {
@@ -185,7 +186,7 @@ impl MessagePackEncoder {
     }
 }
 
-/// About as many as [`put_series`] writes before the rows.
+/// Estimates the bytes that [`put_series`] writes before the rows.
 fn head_bytes(head: &Series) -> u64 {
     let tags = head.tags.iter().map(|(key, value)| key.len() + value.len() + 4);
     let columns = head.columns.iter().map(|column| column.len() + 2);
@@ -231,7 +232,7 @@ fn put_array(out: &mut Vec<u8>, length: u32) {
     put_length(out, length, [0x90, 0xdc, 0xdd]);
 }
 
-/// A length in its shortest form: within the first byte, in two bytes behind it, or in four.
+/// Appends a length in its shortest form: in the marker byte, or in the two or four bytes after it.
 fn put_length(out: &mut Vec<u8>, length: u32, [within, two, four]: [u8; 3]) {
     match length {
         0..=15 => out.push(within | length as u8),

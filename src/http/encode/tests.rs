@@ -1,4 +1,4 @@
-//! One answer in all formats.
+//! Tests that compare the response formats.
 
 use serde_json::{Value as Json, json};
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
@@ -8,7 +8,7 @@ use crate::query::result::{Cell, Cells, Cut, Series};
 
 const FORMATS: [Format; 3] = [Format::Json { pretty: false }, Format::Csv, Format::MessagePack];
 
-/// Rows of a measurement `m` at these times, a column of each type; the second is missing in odd rows.
+/// Returns a series `m` with one column of each type. The float is null at odd times.
 fn series(host: &str, times: &[i64]) -> Series {
     let column = |field_type, value: &dyn Fn(i64) -> Option<Value>| {
         let mut column = Column::empty(field_type);
@@ -33,7 +33,7 @@ fn series(host: &str, times: &[i64]) -> Series {
     }
 }
 
-/// Cells of all kinds, as SHOW has them.
+/// Returns a series with every kind of cell, like a SHOW result.
 fn listed() -> Series {
     let cells = [
         Cell::Null,
@@ -48,7 +48,7 @@ fn listed() -> Series {
     Series::from_rows(b"shown", &["a", "b", "c", "d", "e", "f", "g", "h"], vec![cells.to_vec(); 3])
 }
 
-/// An answer of several statements.
+/// Encodes a response with several statements.
 fn answer(encoder: &mut Encoder) {
     encoder.begin_statement(0);
     encoder.message("warning", "deprecated");
@@ -78,7 +78,7 @@ fn encoded(options: Options, answer: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     encoder.take()
 }
 
-/// Takes one MessagePack value off the front.
+/// Decodes and consumes one MessagePack value.
 fn take(bytes: &mut &[u8]) -> Json {
     fn number<const N: usize>(bytes: &mut &[u8]) -> [u8; N] {
         let (head, rest) = bytes.split_first_chunk().expect("not cut");
@@ -151,7 +151,7 @@ fn unpacked(mut bytes: &[u8]) -> Vec<Json> {
     documents
 }
 
-/// What MessagePack has otherwise: an empty list for no series, and nothing beside an error.
+/// Converts JSON to the MessagePack structure, where `series` is always present and an error stands alone.
 fn as_in_message_pack(text: &str) -> Vec<Json> {
     let mut documents: Vec<Json> =
         text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
@@ -270,7 +270,7 @@ fn numbers_and_lengths_of_message_pack_take_the_shortest_form() {
 
 #[test]
 fn an_answer_with_as_many_rows_as_there_may_be_ends_there_in_every_format() {
-    // Rows written for a limit, whether the last series says that rows are missing, whether the answer is full.
+    // Columns: row limit, rows written, whether the last series is partial, whether the limit is reached.
     for (limit, rows, is_cut, is_full) in [
         (0, 7, false, false),
         (8, 7, false, false),

@@ -1,4 +1,4 @@
-//! Times as text: RFC 3339 with up to nine digits of a second, trailing zeros cut.
+//! Formats times as RFC 3339, with up to nine fractional digits and no trailing zeros.
 
 use crate::time_zone::Zone;
 
@@ -18,7 +18,7 @@ pub fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
     put_digits(out, minutes % 60, 2);
 }
 
-/// Appends what a clock of the zone shows, with `between` behind the date. Returns how many seconds it is ahead of UTC.
+/// Appends the local date and time, joined by `separator`. Returns the zone's UTC offset in seconds.
 pub fn put_clock(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, between: u8) -> i64 {
     let offset = zone.map_or(0, |zone| zone.offset_at(time.div_euclid(SECOND)));
     let seconds = time.div_euclid(SECOND) + offset;
@@ -56,7 +56,8 @@ fn put_digits(out: &mut Vec<u8>, value: u32, width: usize) {
     out.extend_from_slice(&digits[..width]);
 }
 
-/// Year, month and day of a day since 1970-01-01, in the Gregorian calendar: eras of 400 years that begin in March.
+/// Converts days since 1970-01-01 to a Gregorian year, month and day, using 400-year eras that start in
+/// March.
 fn civil(days: i64) -> (i64, u32, u32) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);

@@ -1,4 +1,5 @@
-//! The messages of Prometheus remote write and read, as far as they are used, in protobuf; unknown fields are skipped.
+//! The subset of the Prometheus remote write and read protobuf messages that is used. Unknown fields are
+//! skipped.
 
 /// `prometheus.WriteRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -13,7 +14,7 @@ pub struct TimeSeries {
     pub labels: Vec<Label>,
     #[prost(message, repeated, tag = "2")]
     pub samples: Vec<Sample>,
-    /// Native histograms: only their number is of use.
+    /// Native histograms, which are only counted.
     #[prost(message, repeated, tag = "4")]
     pub histograms: Vec<()>,
 }
@@ -30,7 +31,7 @@ pub struct Label {
 pub struct Sample {
     #[prost(double, tag = "1")]
     pub value: f64,
-    /// ms.
+    /// In milliseconds.
     #[prost(int64, tag = "2")]
     pub timestamp: i64,
 }
