@@ -99,7 +99,7 @@ fn is_idle(node: &Node) -> bool {
 
 fn check(node: &Node, phase: &str, statement: &str, how: End) {
     let client = node.client();
-    let timeouts = || node.log().matches("it took too long").count();
+    let timeouts = || node.log().matches("query timed out").count();
     let timeouts_before = timeouts();
     let mut stream = TcpStream::connect(&client.address).expect("connects");
     let body = format!("q={}", encode(statement));
