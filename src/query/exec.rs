@@ -1,12 +1,14 @@
-//! Runs a plan: rows or partials of all sources in, rows of the answer out, one series after the other.
+//! Executes a plan, turning the sources' rows or partial aggregates into result rows, one series at a time.
 //!
-//! A [`SelectStream`] is pulled. It holds one chunk per core, the state of the series at hand, and no more, with two
-//! exceptions: a subquery grouped more finely than the query around it holds the outer series' rows to bring them to
-//! the order of time, and functions hold the windows they need. Both count against the query's memory.
+//! A [`SelectStream`] is pull-based. It buffers one chunk per core and the state of the current series, with
+//! two exceptions that count against the query's memory budget. A subquery that groups by more tags than its
+//! outer query buffers each outer series to sort it by time, and functions buffer the windows that they need.
 //!
-//! All sources are read by [`legs`] (which calls may read apart: [`lanes`]), within [`series_limit`]s, or only where a selector
-//! has its points ([`selected`]), [`merge`]d and their [`ties`] broken; [`calls`] run over them; series of subqueries are
-//! [`gather`]ed.
+//! - [`lanes`] decides which calls need their own stream, and [`legs`] reads the sources of each stream.
+//! - [`series_limit`] and [`selected`] restrict the scans.
+//! - [`merge`] combines the output of the cores, and [`ties`] orders rows with equal timestamps.
+//! - [`calls`] evaluates function calls.
+//! - [`gather`] regroups the series of a subquery.
 
 pub mod calls;
 pub mod edges;
@@ -40,17 +42,17 @@ use gather::Gathered;
 use lanes::Lanes;
 use legs::InBatch;
 
-/// Rows of a piece of the answer at most, and its cells about: what is made, encoded and sent in one go.
+/// Maximum rows and approximate maximum cells per result chunk, the unit of encoding and sending.
 const PIECE_ROWS: usize = 8192;
 const PIECE_CELLS: usize = 64 << 10;
-/// Nanoseconds, about, that a cell takes on its way out.
+/// Estimated cost of emitting one cell, in nanoseconds.
 const CELL_NS: u64 = 10;
-/// Nanoseconds, about, that a row takes in a call.
+/// Estimated cost of one row in one call, in nanoseconds.
 const CALL_NS: u64 = 20;
-/// The same for what a call takes of each series, whatever its rows.
+/// Estimated fixed cost per call and series, in nanoseconds.
 const CALL_BEGUN_NS: u64 = 200;
 
-/// The rows of one SELECT, in order of name, outer tags and time.
+/// Streams the rows of one SELECT, ordered by measurement, outer tags and time.
 pub struct SelectStream<'a, D: DataSource> {
     plan: &'a Plan,
     control: Control,
@@ -59,21 +61,21 @@ pub struct SelectStream<'a, D: DataSource> {
     group: Option<Group<'a>>,
     ready: VecDeque<RowBatch>,
     gathered: Gathered,
-    /// Per call, whether and when its answer ends early; see [`CallState::first_outside`] and [`CallState::finish`].
+    /// Early termination state per call; see [`CallState::first_outside`] and [`CallState::finish`].
     endings: Vec<Ending>,
     ended: bool,
 }
 
-/// The state of the series at hand.
+/// The state of the current series.
 struct Group<'a> {
     series: Rc<SeriesId>,
     skipped: bool,
     calls: Vec<CallState<'a>>,
     held: i64,
     offset_left: u64,
-    /// `None`: no limit.
+    /// Rows still allowed by LIMIT, or `None` if there is no limit.
     limit_left: Option<u64>,
-    /// Last values met, for `fill(previous)` of plain fields.
+    /// The last value of each raw field, for `fill(previous)`.
     previous: Vec<Option<Value>>,
 }
 
@@ -93,13 +95,14 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
     }
 
-    /// The next rows; their columns are the plan's outputs, their tags the outer dimensions. After an error there are none.
+    /// Returns the next batch. Its columns are the plan's outputs and its tags are the outer dimensions. No
+    /// rows follow an error.
     pub fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
         Box::pin(async move {
             let control = self.control.clone();
             let next = or(self.find_next(), async { Err(control.ended().await) }).await;
             if next.is_err() {
-                // Thousands of open scans that end at once would hold the core.
+                // Dropping thousands of open scans at once would stall the core.
                 let _leaving = control.leaving();
                 self.lanes.let_go().await;
             }
@@ -130,7 +133,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
     }
 
-    /// `fed`: the calls the batch is for.
+    /// Processes a batch for the calls listed in `call_indexes`.
     async fn take(&mut self, fed: &[usize], batch: InBatch) -> Result<()> {
         if self.group.as_ref().is_none_or(|group| group.series != *batch.series()) {
             self.finish_group().await?;
@@ -171,7 +174,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     match call.first_outside(plan, &batch.times, &batch.columns) {
                         None => call.push(plan, &batch.times, &batch.columns, &plan.aux),
                         Some(row) => {
-                            // A subquery's window may begin before the range. InfluxDB ends the call's answer there.
+                            // A subquery's window may begin before the time range. InfluxDB ends the call's
+                            // output there.
                             ending.is_ended = true;
                             let mut before = batch.clone();
                             before.slice(0..row);
@@ -202,7 +206,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let has_results = |call: &CallState<'_>| call.has_results(self.plan.rows_wanted());
         if group.limit_left == Some(0) || (!group.calls.is_empty() && group.calls.iter().all(has_results)) {
             group.skipped = true;
-            // With one series only there is nothing more to read.
+            // Without GROUP BY tags the measurement has only one series, so the scan can stop.
             if self.plan.dimensions.is_empty() && self.lanes.can_leave() {
                 self.lanes.leave();
             }
@@ -229,7 +233,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         Ok(())
     }
 
-    /// Rows of a query without calls.
+    /// Fills and emits the rows of a query that has no calls.
     async fn raw(&mut self, batch: RowBatch) -> Result<()> {
         let plan = self.plan;
         let RowBatch { times, columns, .. } = batch;
@@ -274,8 +278,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             self.control.spent(CALL_BEGUN_NS).await?;
         }
         self.control.hold(-held)?;
-        // OFFSET and LIMIT count the rows of each call, before what is not there is filled in. One that gave out rows
-        // already goes on counting, and gathered series count when they are together.
+        // OFFSET and LIMIT apply to each call's rows before the join adds nulls. A streamed call continues
+        // its running count instead, and regrouped series are limited after they are combined.
         let is_streamed = matches!(
             self.plan.calls.as_slice(),
             [CallPlan { node: CallNode::Transform { from: CallInput::Column(_), .. }, .. }]
@@ -308,7 +312,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         Ok(())
     }
 
-    /// Gives out rows of the current series within its OFFSET and LIMIT.
+    /// Emits rows of the current series, applying OFFSET and LIMIT.
     async fn emit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
         let Some(group) = &mut self.group else { return Ok(()) };
         let skip = (times.len() as u64).min(group.offset_left) as usize;
@@ -331,7 +335,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.hand_on(times, columns).await
     }
 
-    /// Rows of the current series, after OFFSET and LIMIT, in pieces.
+    /// Passes rows of the current series to the regrouper, or queues them in chunks. OFFSET and LIMIT are not
+    /// applied here.
     async fn hand_on(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
         let Some(series) = self.group.as_ref().map(|group| group.series.clone()) else { return Ok(()) };
         if times.is_empty() {
@@ -356,7 +361,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         Ok(())
     }
 
-    /// One piece of the answer, made of the calls' results.
+    /// Projects the calls' results to output columns and queues them as one chunk.
     async fn put_out(&mut self, series: &Rc<SeriesId>, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
         self.control.spent(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
         let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
@@ -365,7 +370,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         Ok(())
     }
 
-    /// Gives out the outer series gathered from its inner ones.
+    /// Queues the outer series that was combined from its inner series.
     async fn flush_gathered(&mut self) -> Result<()> {
         let gathered = std::mem::take(&mut self.gathered);
         let (held, ordering) = (gathered.bytes() as i64, gathered.ordering_bytes() as i64);
@@ -379,7 +384,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     }
 }
 
-/// In the words of the limit that was met: that of windows, or that of memory.
+/// Converts a bucket limit error to a memory error if the memory budget determined the limit.
 fn too_many_windows(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
     match error {
         QueryError::BucketsMax { wanted, max } if max == windows_max && max != limits.buckets_max => {
@@ -400,7 +405,7 @@ fn carry_forward(column: &Column, previous: &mut Option<Value>) -> Column {
     out
 }
 
-/// A text column with the empty text where there is none.
+/// Returns a string column with nulls replaced by empty strings.
 fn present_text(column: &Column) -> Column {
     let mut out = Column::empty(FieldType::String);
     if let ColumnData::String(values) = &mut out.data {
@@ -409,8 +414,8 @@ fn present_text(column: &Column) -> Column {
     out
 }
 
-/// The output columns from the calls' results and carried inputs.
-/// `tag` gives the value of a dimension in a row.
+/// Builds the output columns from the calls' results and the auxiliary columns. `tag(dimension, row)` returns
+/// a tag value.
 pub fn project<'a>(
     plan: &Plan,
     tag: &dyn Fn(usize, usize) -> &'a [u8],
@@ -434,7 +439,7 @@ pub fn project<'a>(
             Output::Call(_) | Output::Aux(_) => None,
         };
     }
-    // Plain columns move; one wanted twice is copied.
+    // Move each column on its last use, and clone it for earlier uses.
     let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
     let position = |output: &Output| match output {
         Output::Call(at) => Some(*at),

@@ -1,4 +1,4 @@
-//! The calls of a SELECT at work in one series: rows or partials in, points per call out.
+//! Evaluates the function calls of a SELECT for one series, from rows or partial aggregates.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,7 +23,7 @@ use crate::query::rows;
 use crate::query::window::MIN_TIME;
 use crate::query::window::Windows;
 
-/// One call in one series.
+/// The state of one call for one series.
 pub struct CallState<'a> {
     plan: &'a CallPlan,
     ascending: bool,
@@ -33,7 +33,8 @@ pub struct CallState<'a> {
 enum Stage<'a> {
     Reduce {
         column: Option<usize>,
-        /// One per combination of tags for `top` and `bottom` with tags; otherwise one.
+        /// One reducer per tag combination for `top` and `bottom` with tag arguments, otherwise a single
+        /// reducer.
         reducers: BTreeMap<Vec<Vec<u8>>, Reducer>,
         aux_types: Vec<FieldType>,
         seed: u64,
@@ -46,7 +47,7 @@ enum Stage<'a> {
         wanted: HoltWinters,
     },
     Nested(Box<CallState<'a>>, Box<Stage<'a>>),
-    /// Computed by the cores.
+    /// Results that the cores computed as partial aggregates.
     Given(Points),
 }
 
@@ -78,13 +79,13 @@ impl<'a> CallState<'a> {
         Self { plan: call, ascending: plan.ascending, stage }
     }
 
-    /// Takes rows of the series, in order. `aux`: positions of the inputs carried along.
+    /// Consumes rows of the series in order. `aux` holds the positions of the auxiliary inputs.
     pub fn push(&mut self, plan: &Plan, times: &[i64], columns: &[Column], aux: &[usize]) {
         match &mut self.stage {
             Stage::Nested(inner, _) => inner.push(plan, times, columns, aux),
             stage => {
                 let windows = node_windows(&self.plan.node);
-                // Only scans that look before the range for another call's sake give rows outside it.
+                // Rows outside the range occur only if the scan was extended for another call.
                 let rows = match windows {
                     Some(windows) if (windows.start, windows.end) != plan.read => {
                         within(times, windows, self.ascending)
@@ -96,8 +97,8 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// The first row with a value whose time no window of the call holds. Only a subquery gives such rows: where the
-    /// range is one window, and the subquery's first one begins before it.
+    /// Returns the first non-null row that is outside the call's time range. This happens only when the call
+    /// has no interval and a subquery's first window begins before the range.
     pub fn first_outside(&self, plan: &Plan, times: &[i64], columns: &[Column]) -> Option<usize> {
         if let Stage::Nested(inner, _) = &self.stage {
             return inner.first_outside(plan, times, columns);
@@ -113,7 +114,8 @@ impl<'a> CallState<'a> {
         })
     }
 
-    /// Points that are ready before the series ends: those of transformations of plain fields.
+    /// Takes the results that are available before the series ends. Only transformations of raw fields have
+    /// any.
     pub fn take_ready(&mut self) -> Option<Points> {
         match &mut self.stage {
             Stage::Transform { column: Some(_), transformer } if !transformer.out.times.is_empty() => {
@@ -127,7 +129,7 @@ impl<'a> CallState<'a> {
     pub fn has_results(&self, count: u64) -> bool {
         let results = match (&self.stage, &self.plan.node) {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
-            // The later windows of a percentile affect the next series; see `Ending`.
+            // The later windows of a percentile affect the next series; see `EarlyTermination`.
             (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) => None,
             (Stage::Reduce { reducers, .. }, CallNode::Reduce { per, .. }) if per.is_empty() => {
                 reducers.values().next().map(|reducer| &reducer.out)
@@ -147,7 +149,7 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Takes the cores' partials of the series in place of rows.
+    /// Consumes the cores' partial aggregates for the series instead of rows.
     pub fn give(&mut self, calls: &Partials, windows: &[i64], partials: &[PartialColumn]) {
         match &mut self.stage {
             Stage::Nested(inner, _) => inner.give(calls, windows, partials),
@@ -174,8 +176,9 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Ends the series. `fills`: windows without points are made here, if at all, and `rows_wanted` of them at most. `ending` tells when the call has no
-    /// results for series after this one. Boxed, because calls nest.
+    /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
+    /// `rows_wanted` rows. Updates `termination` if the call must produce no results for later series. The
+    /// future is boxed because calls nest.
     pub fn finish<'c>(
         self,
         fills: bool,
@@ -220,7 +223,7 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Returns the call's results before its own fill. `fills` says whether that fill follows.
+    /// Returns the call's results before its own fill. `apply_fill` says whether that fill follows.
     async fn finish_unfilled(
         self,
         fills: bool,
@@ -244,19 +247,21 @@ impl<'a> CallState<'a> {
     }
 }
 
-/// When a call's answer ends before its series do: InfluxDB takes a window whose points give no result for the end of all.
-/// But whoever asked may ask again and never notice: a fill does, for every window it makes, and so does the answer, which
-/// looks one row ahead. So many such windows in a row are passed over after a result.
+/// Reproduces the way InfluxDB ends a call's output early.
+///
+/// If a window has points but produces no result (a hole), InfluxDB's iterator reports end of stream. Its
+/// consumer may poll again without noticing: a fill polls once for every window that it generates, and the
+/// emitter reads one row ahead. That many consecutive holes are tolerated after a result.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Ending {
     pub is_ended: bool,
-    /// Windows without a result that are passed over before the next one is the end.
+    /// The number of holes that can still be skipped before one ends the output.
     left: u64,
-    /// The call stands in another, which asks but once.
+    /// True if the call is the argument of another call, which does not poll again.
     is_inner: bool,
-    /// There are other calls beside: they keep the answer going.
+    /// True if the statement has other calls, which keep the output going.
     has_company: bool,
-    /// Beside other calls: questions that bring nothing before the next point does.
+    /// With sibling calls, the number of polls that return nothing before the next point.
     late: u64,
 }
 
@@ -265,8 +270,9 @@ impl Ending {
         Self { has_company, ..Self::default() }
     }
 
-    /// Beside other calls a window without a result uses up a question, of which each row of the answer asks two: one for
-    /// the next time, one for its value. Windows that a fill makes use up such ones unseen.
+    /// Delays the call's output relative to its siblings. Each hole consumes one poll, and each output row
+    /// polls twice: for the next timestamp and for its value. Windows generated by a fill absorb holes
+    /// without a delay.
     fn put_off(&mut self, times: &[i64], holes: &[usize], windows: Option<&Windows>, ascending: bool) {
         let leading = holes.iter().take_while(|at| **at == 0).count() as u64;
         let unseen = leading.min(self.left);
@@ -280,8 +286,8 @@ impl Ending {
         }
     }
 
-    /// Asks once; whether there is an answer. `has_more`: of points in the series; without, the question goes to the next
-    /// series, whose first windows may be without a result, too.
+    /// Simulates one poll and returns whether it yields a point. If the series has no more points (`has_more`
+    /// is false), the poll reaches the next series and may absorb one of its leading holes.
     fn asked(&mut self, has_more: bool) -> bool {
         if self.late > 0 {
             self.late -= 1;
@@ -291,8 +297,8 @@ impl Ending {
         has_more
     }
 
-    /// The row before which the series' points end, if they do. `holes`: rows before which a window gave no result.
-    /// `windows`: those that are filled.
+    /// Returns the row at which the series is cut off, if any. `holes` lists the rows that follow a hole.
+    /// `windows` is set if empty windows are filled.
     fn row(
         &mut self,
         times: &[i64],
@@ -321,7 +327,7 @@ impl Ending {
     }
 }
 
-/// Windows of the range that follow the one that starts at `time`.
+/// Returns the number of windows in the range after the one that starts at `time`.
 fn windows_after(windows: &Windows, time: i64, ascending: bool) -> u64 {
     let every = windows.interval.map_or(0, |interval| interval.every);
     let length = match ascending {
@@ -332,12 +338,12 @@ fn windows_after(windows: &Windows, time: i64, ascending: bool) -> u64 {
     if every > 0 { (length / every).max(0) as u64 } else { 0 }
 }
 
-/// Points of an inner call that are handed to the outer one between two looks at whether to give way.
+/// Points passed from an inner call to the outer call between yield checks.
 const STEP_POINTS: usize = 1024;
-/// Nanoseconds, about, that a point takes in a function.
+/// Estimated cost of one point in a function, in nanoseconds.
 const POINT_NS: u64 = 50;
 
-/// Hands points on in steps.
+/// Passes `points` to `push` in batches, yielding between them.
 async fn in_steps(points: &Points, control: &Control, mut push: impl FnMut(&[i64], &Column)) -> Result<()> {
     for start in (0..points.times.len()).step_by(STEP_POINTS) {
         let end = (start + STEP_POINTS).min(points.times.len());
@@ -406,7 +412,7 @@ fn push_stage(
                 }
                 return;
             }
-            // The best of each combination of tags per window; the best of those when the series ends.
+            // Keep the best point per tag combination and window. `finish_stage` selects among them.
             let best = if matches!(function, Reduce::Top(_)) { Reduce::Max } else { Reduce::Min };
             for row in rows {
                 let key: Vec<Vec<u8>> = per
@@ -464,7 +470,7 @@ async fn finish_stage(
                     }
                 });
             }
-            // All combinations' best points, in order of time, through the function itself.
+            // Apply the function to the best points of all tag combinations, in time order.
             let mut gathered = Points::empty(plan.output, &aux_types);
             for mut reducer in reducers.into_values() {
                 reducer.finish();
@@ -579,7 +585,7 @@ async fn transform_call(
     Ok(outermost.out)
 }
 
-/// The points of a function from the cores' partials.
+/// Computes a function's results from the cores' partial aggregates.
 fn from_partials(
     function: &Reduce,
     output: FieldType,
@@ -648,7 +654,7 @@ fn from_partials(
     out
 }
 
-/// Points of several calls side by side: one row per time any of them has.
+/// Joins the results of several calls on time, producing a row for each timestamp that any of them has.
 pub async fn join(
     calls: Vec<Points>,
     endings: &mut [Ending],
@@ -684,7 +690,7 @@ pub async fn join(
             }
         }
         let Some(time) = next else {
-            // InfluxDB would end here when no other series follows, and lose what is late.
+            // InfluxDB would stop here if no other series follows, and lose the delayed points.
             endings.iter_mut().for_each(|ending| ending.late = 0);
             continue;
         };

@@ -1,8 +1,8 @@
-//! `first` and `last` of a whole range that the cores folded, where series share the time.
+//! Resolves ties between series for `first` and `last` without an interval, when the cores aggregate.
 //!
-//! Cores prefer the larger value. InfluxDB knows two rows only, those on top of its heap of the series' first rows (see
-//! [`super::lanes`]), and of these it prefers the larger value. The cores tell when times were equal; then, and only then,
-//! the series' first rows are read.
+//! The cores prefer the larger value among all tied rows. InfluxDB builds a heap of each series' first row
+//! and prefers the larger value among the top two only (see [`super::lanes`]). The first rows are read only
+//! if the cores report a tie.
 
 use hashbrown::HashMap;
 use tidemark_engine::model::Column;
@@ -17,17 +17,17 @@ use crate::query::plan::{MeasurementScan, Plan};
 use crate::query::rows;
 use crate::query::source::DataSource;
 
-/// One per scan of partials.
+/// Tie resolution state for one scan of partial aggregates.
 #[derive(Default)]
 pub struct Edges {
-    /// Of too many series to order them, once that is known.
+    /// Whether there are too many series to reproduce InfluxDB's order. `None` until checked.
     are_too_many: Option<bool>,
-    /// Per call the results by tag set.
+    /// Cached results by call and tag set.
     found: HashMap<PartialCall, HashMap<ScanGroup, (i64, Column)>>,
 }
 
 impl Edges {
-    /// Puts InfluxDB's choice in the place of the cores' where times were equal.
+    /// Replaces tied results in `merged` with the rows that InfluxDB would select.
     pub async fn settle<D: DataSource>(
         &mut self,
         scan: &MeasurementScan,
@@ -64,7 +64,7 @@ impl Edges {
     }
 }
 
-/// The results of a call in all tag sets.
+/// Reads the result of `call` for every tag set.
 async fn read<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,

@@ -1,6 +1,10 @@
-//! The binary heap of Go's library, move for move: which of equal items comes first depends on every move before.
+//! A binary heap that reproduces the behavior of `container/heap` in Go's standard library.
+//!
+//! [`init`], [`push`] and [`pop`] follow `Init`, `Push` and `Pop` in `src/container/heap/heap.go` (copyright
+//! The Go Authors, BSD 3-Clause license), with the same comparisons and swaps. InfluxDB merges series with
+//! that heap, and the order of equal items depends on every earlier swap.
 
-/// Puts items into the order of a heap.
+/// Establishes the heap invariant.
 pub fn init<T>(items: &mut [T], precedes: &impl Fn(&T, &T) -> bool) {
     for root in (0..items.len() / 2).rev() {
         down(items, root, precedes);

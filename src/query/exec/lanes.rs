@@ -1,13 +1,15 @@
-//! The ways a SELECT reads its sources, where rows of equal times may meet in a tag set.
+//! Chooses how a SELECT reads its sources when rows in a tag set may have equal timestamps.
 //!
-//! InfluxDB reads the sources once per call, and only rows with a value of that call's field. Which row of equal times
-//! comes first depends on all of them, so that it may be another one for every call. Calls whose results hang on it are
-//! therefore given lanes of their own, one per field; all others share one, as all do where times cannot meet.
+//! InfluxDB reads the sources once per call, and only the rows that have a value for that call's field. The
+//! order of tied rows depends on all rows read, so it can differ between calls. Calls whose results depend on
+//! that order get one stream per field. All other calls share a stream, as do all calls if ties are
+//! impossible.
 //!
-//! What the cores fold is one lane, too: see [`super::edges`] for `first` and `last` in it.
+//! Partial aggregation also uses a single stream; [`super::edges`] resolves its `first` and `last` ties.
 //!
-//! `first` and `last` of a whole range look at one row of each series only, those of the first (last) shard group that
-//! has any: of the two rows on top of InfluxDB's heap of them the better one is the result, whatever the others hold.
+//! Without an interval, `first` and `last` consider one row per series, from the first (or last) shard group
+//! that has any. The result is the better of the top two rows in InfluxDB's heap, regardless of the other
+//! rows.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -30,21 +32,21 @@ use crate::query::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSour
 use crate::query::rows::SeriesId;
 use crate::query::source::DataSource;
 
-/// How the rows of a lane are read.
+/// How a stream reads its rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// All inputs at once, or what the cores fold. Equal times are ordered only in rows that are given out as they are.
+    /// Reads all inputs together, or partial aggregates. Ties are ordered only for raw queries.
     Together,
-    /// The rows that have a value of the input, in InfluxDB's order.
+    /// Reads the rows that have a value for this input, in InfluxDB's order.
     Ordered(usize),
-    /// Of those, each tag set's first two in the direction.
+    /// Reads the first two rows of each tag set that have a value for `column`, in the given direction.
     Edge { column: usize, descending: bool },
-    /// All inputs at once, of the times alone at which each tag set has its point; see [`super::selected`].
+    /// Reads all inputs, but only at the timestamps of the selected points; see [`super::selected`].
     Selected { column: usize, kind: PartialKind },
 }
 
 impl Way {
-    /// How InfluxDB reads for a call.
+    /// Returns the mode that matches how InfluxDB reads for the call.
     fn of(plan: &Plan, node: &CallNode) -> Self {
         match node {
             CallNode::Transform { from: CallInput::Call(inner), .. }
@@ -72,7 +74,7 @@ impl Way {
         if plan.inputs[column].kind == Type::Tag { Self::Together } else { Self::Ordered(column) }
     }
 
-    /// Whether the rows are read backwards.
+    /// Returns whether rows are read in descending time order.
     pub fn is_descending(self, plan: &Plan) -> bool {
         match self {
             Self::Edge { descending, .. } => descending,
@@ -80,7 +82,8 @@ impl Way {
         }
     }
 
-    /// What is read of a measurement this way; `None`: nothing.
+    /// Restricts `scan` to the columns and rows that this mode needs. Returns `None` if there is nothing to
+    /// read.
     pub fn narrowed<'a>(self, plan: &Plan, scan: &'a MeasurementScan) -> Option<Cow<'a, MeasurementScan>> {
         let (Self::Ordered(driver) | Self::Edge { column: driver, .. }) = self else {
             return Some(Cow::Borrowed(scan));
@@ -96,7 +99,7 @@ impl Way {
             });
         }
         if !plan.aux.is_empty() {
-            // A field equals itself wherever it is.
+            // `field = field` is true exactly when the field is present.
             let field = || Box::new(ScanExpr::Field(name.clone()));
             let is_there = ScanExpr::Binary { op: BinaryOp::Equal, left: field(), right: field() };
             narrowed.rows = Some(match narrowed.rows.take() {
@@ -109,7 +112,7 @@ impl Way {
         Some(Cow::Owned(narrowed))
     }
 
-    /// How rows of equal times are to be ordered, where it shows.
+    /// Returns the order for rows with equal timestamps, or `None` if it need not be reproduced.
     pub async fn tie_order<D: DataSource>(
         self,
         source: &D,
@@ -137,14 +140,14 @@ impl Way {
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Meeting {
-    /// No two series are of one tag set.
+    /// Every tag set has at most one series.
     None,
     Some,
-    /// Of too many series to order them.
+    /// There are too many series to reproduce InfluxDB's order.
     TooMany,
 }
 
-/// Whether rows of equal times may meet in a tag set of the measurement.
+/// Determines whether several series share a tag set, and so may have rows with equal timestamps.
 pub async fn meeting<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
@@ -167,25 +170,25 @@ pub async fn meeting<D: DataSource>(
     })
 }
 
-/// Whether any two series are of one tag set.
+/// Returns whether any two series belong to the same tag set.
 fn shares_a_tag_set(keys: &[Vec<u8>], dimensions: &[String]) -> bool {
     let mut met = HashSet::with_capacity(keys.len());
     let dimensions = TagNames::new(dimensions.iter().map(String::as_bytes));
     !keys.iter().all(|key| met.insert(dimensions.values(key)))
 }
 
-/// The lanes of one SELECT, series after series.
+/// The input streams of one SELECT, merged series by series.
 pub struct Lanes<'a, D: DataSource> {
     plan: &'a Plan,
     source: &'a D,
     control: Control,
     seed: u64,
-    /// Empty until they are known.
+    /// Empty until the first call to `next`.
     lanes: Vec<Lane<'a, D>>,
 }
 
 struct Lane<'a, D: DataSource> {
-    /// The calls it feeds.
+    /// Indexes of the calls that consume this stream.
     calls: Rc<[usize]>,
     legs: Legs<'a, D>,
     head: Option<InBatch>,
@@ -197,26 +200,28 @@ impl<'a, D: DataSource> Lanes<'a, D> {
         Self { plan, source, control: control.clone(), seed, lanes: Vec::new() }
     }
 
-    /// Returns whether [`leave`](Self::leave) would drop only rows of the last batch's measurement. Of several lanes,
-    /// one may already be reading the next measurement, and a subquery may return several.
+    /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
+    /// measurement. With several streams, one may already be reading the next measurement, and a subquery may
+    /// return several.
     pub fn can_leave(&self) -> bool {
         matches!(self.lanes.as_slice(), [lane] if !lane.legs.is_interleaved())
             && (!self.plan.reads_subquery() || self.plan.reads_one_measurement())
     }
 
-    /// Gives up the sources at hand: no more of their rows are wanted.
+    /// Skips the remaining rows of each stream's current source.
     pub fn leave(&mut self) {
         self.lanes.iter_mut().for_each(|lane| lane.legs.leave());
     }
 
-    /// Lets go of all sources, in steps; there is nothing any more.
+    /// Closes all sources, yielding between them. No rows follow.
     pub async fn let_go(&mut self) {
         for lane in &mut self.lanes {
             lane.legs.let_go().await;
         }
     }
 
-    /// What comes next, and which calls it is for; all of a series comes before the next series.
+    /// Returns the next batch and the indexes of the calls that consume it. Each series is complete before
+    /// the next begins.
     pub async fn next(&mut self) -> Result<Option<(Rc<[usize]>, InBatch)>> {
         if self.lanes.is_empty() {
             self.open().await?;
@@ -271,7 +276,7 @@ impl<'a, D: DataSource> Lanes<'a, D> {
         Ok(())
     }
 
-    /// Whether equal times may meet in any measurement, in none of them of too many series.
+    /// Returns whether ties are possible in some measurement and no measurement has too many series to order.
     async fn meets(&self) -> Result<bool> {
         let budget_bytes = self.control.limits().budget_bytes;
         let mut meets = false;

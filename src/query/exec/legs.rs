@@ -1,7 +1,8 @@
-//! The sources of a SELECT, each read as a leg, and the merge of their rows.
+//! Reads the sources of a SELECT and merges their rows.
 //!
-//! Measurements of different names follow one another. Where the same series may come from several sources (a measurement
-//! named twice, subqueries), the legs' rows are merged by InfluxDB's heap, so that equal times come in its order.
+//! Measurements with different names are read in sequence. If several sources may return the same series (a
+//! repeated measurement, or subqueries), their rows are merged with the same heap as in InfluxDB, so that
+//! ties have the same order.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -30,22 +31,22 @@ use crate::query::rows::{self, RowBatch, SeriesId};
 use crate::query::source::DataSource;
 use crate::query::window::{MAX_TIME, MIN_TIME};
 
-/// Nanoseconds, about, that a row takes in the heap.
+/// Estimated cost of merging one row through the heap, in nanoseconds.
 const MERGED_NS: u64 = 100;
-/// The same for an input of rows of a source.
+/// Estimated cost per input column of a batch, in nanoseconds.
 const INPUT_NS: u64 = 200;
-/// The same for a leg that is let go of in the midst of its rows.
+/// Estimated cost of closing an unfinished source, in nanoseconds.
 const LET_GO_NS: u64 = 6_000;
 
-/// All sources of one SELECT.
+/// Merges all sources of one SELECT.
 pub struct Legs<'a, D: DataSource> {
     plan: &'a Plan,
     source: &'a D,
     control: Control,
     legs: VecDeque<Leg<'a, D>>,
-    /// Legs may give rows of the same series, so they are merged row by row.
+    /// True if several sources may return the same series, which requires a row-by-row merge.
     interleaved: bool,
-    /// The legs that have rows, once they are known: a heap.
+    /// A heap of the indexes of streams that have rows. `None` until the first read.
     waiting: Option<Vec<usize>>,
 }
 
@@ -73,7 +74,7 @@ impl<'a, D: DataSource> Legs<'a, D> {
             };
             legs.push(Leg { reading, head: None, at: 0, ended: false });
         }
-        // Series come by name.
+        // Series are ordered by measurement name.
         legs.sort_by(|a, b| match (&a.reading, &b.reading) {
             (Reading::Scan { scan: a, .. }, Reading::Scan { scan: b, .. }) => {
                 let by_name = a.at.schema.measurement.cmp(&b.at.schema.measurement);
@@ -84,29 +85,29 @@ impl<'a, D: DataSource> Legs<'a, D> {
         Self { plan, source, control: control.clone(), legs: legs.into(), interleaved, waiting: None }
     }
 
-    /// Whether another leg may have rows of the series at hand.
+    /// Returns whether another source may have rows of the current series.
     pub fn is_interleaved(&self) -> bool {
         self.interleaved
     }
 
-    /// Gives up the leg at hand: no more of its rows are wanted.
+    /// Skips the remaining rows of the current source.
     pub fn leave(&mut self) {
         if let Some(leg) = self.legs.pop_front() {
             leg.note_memory(&self.control);
         }
     }
 
-    /// Lets go of all legs, in steps; there is nothing any more.
+    /// Closes all sources, yielding between them. No rows follow.
     pub async fn let_go(&mut self) {
         self.waiting = Some(Vec::new());
         while let Some(leg) = self.legs.pop_front() {
             drop(leg);
-            // The query may have been ended, and fail because of that.
+            // Ignore cancellation, because the cleanup must finish.
             let _ = self.control.spent(LET_GO_NS).await;
         }
     }
 
-    /// What comes next.
+    /// Returns the next batch.
     pub async fn next(&mut self) -> Result<Option<InBatch>> {
         if self.interleaved {
             return self.next_merged().await;
@@ -121,7 +122,7 @@ impl<'a, D: DataSource> Legs<'a, D> {
         Ok(None)
     }
 
-    /// The rows one leg gives before it is another's turn.
+    /// Returns the next run of rows that come from a single source.
     async fn next_merged(&mut self) -> Result<Option<InBatch>> {
         let Self { plan, source, control, legs, waiting, .. } = self;
         let texts: &[usize] = if plan.calls.is_empty() { &plan.aux[..plan.own_aux] } else { &[] };
@@ -157,7 +158,7 @@ impl<'a, D: DataSource> Legs<'a, D> {
                 {
                     batch.slice(first..rows);
                 }
-                // The heap takes a leg's next row before anything else happens.
+                // InfluxDB pushes a source's next row onto the heap before the next pop.
                 leg.fill(plan, *source, control).await?;
                 if leg.head.is_some() {
                     heap::push(waiting, turn, &|a, b| precedes(&legs[*a], &legs[*b], plan.ascending, texts));
@@ -180,8 +181,8 @@ impl<'a, D: DataSource> Legs<'a, D> {
     }
 }
 
-/// Whether a leg's next row comes before another's: by series and time, then by the texts that come along, column by
-/// column, up to the first that holds none.
+/// Returns whether the next row of `a` sorts before that of `b`. Compares series, time, and then the
+/// auxiliary columns up to the first that is not a string.
 fn precedes<D: DataSource>(a: &Leg<'_, D>, b: &Leg<'_, D>, ascending: bool, texts: &[usize]) -> bool {
     let (Some(a_head), Some(b_head)) = (&a.head, &b.head) else { return false };
     let directed = |ordering: Ordering| if ascending { ordering } else { ordering.reverse() };
@@ -203,11 +204,11 @@ fn precedes<D: DataSource>(a: &Leg<'_, D>, b: &Leg<'_, D>, ascending: bool, text
     false
 }
 
-/// One source, being read.
+/// The read state of one source.
 struct Leg<'a, D: DataSource> {
     reading: Reading<'a, D>,
     head: Option<InBatch>,
-    /// The row of the head that comes next, where legs are merged.
+    /// The next row of `head`, when sources are interleaved.
     at: usize,
     ended: bool,
 }
@@ -217,11 +218,11 @@ enum Reading<'a, D: DataSource> {
         scan: Cow<'a, MeasurementScan>,
         way: Way,
         merged: Option<MergedScan<D::Stream>>,
-        /// What edges were found, where they came against the direction of the query.
+        /// Buffered `first` or `last` rows, if they were read against the query's direction.
         backwards: Option<std::vec::IntoIter<Merged>>,
         edges: Edges,
         cap: Option<RowCap>,
-        /// The part of the range read first, while it may be all that is needed.
+        /// A prefix of the time range that is tried first because it may satisfy the LIMIT.
         first: Option<FirstWindows>,
     },
     Subquery {
@@ -232,7 +233,7 @@ enum Reading<'a, D: DataSource> {
     },
 }
 
-/// What a source gives: rows with the plan's inputs as columns, or partials.
+/// A batch from a source: rows whose columns are the plan's inputs, or partial aggregates.
 pub enum InBatch {
     Rows(RowBatch),
     Partials {
@@ -240,7 +241,8 @@ pub enum InBatch {
         windows: Vec<i64>,
         partials: Vec<PartialColumn>,
     },
-    /// Follows the prefix of a subquery's series. The rest would take a fill of so many `windows`.
+    /// Marks the end of the prefix of a subquery's series. Producing the rest would require filling `windows`
+    /// windows.
     Truncated {
         series: Rc<SeriesId>,
         windows: u64,
@@ -271,7 +273,7 @@ impl InBatch {
 }
 
 impl<D: DataSource> Leg<'_, D> {
-    /// Rows of the head; partials go as one.
+    /// Returns the number of rows in `head`, or 0 for partial aggregates, which are never split.
     fn rows(&self) -> usize {
         match &self.head {
             Some(InBatch::Rows(batch)) => batch.times.len(),
@@ -279,14 +281,14 @@ impl<D: DataSource> Leg<'_, D> {
         }
     }
 
-    /// Tells what a scan that is given up held.
+    /// Records the peak memory of a scan that is closed early.
     fn note_memory(&self, control: &Control) {
         if let Reading::Scan { merged: Some(open), .. } = &self.reading {
             control.scanned(open.peak_bytes());
         }
     }
 
-    /// Makes sure that there is a head, unless the leg has ended.
+    /// Reads the next batch into `head`, unless it is already set or the source is exhausted.
     async fn fill(&mut self, plan: &Plan, source: &D, control: &Control) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.reading {
@@ -314,7 +316,7 @@ impl<D: DataSource> Leg<'_, D> {
                     if let Some(tried) = first.take()
                         && !tried.is_enough(found.as_ref())
                     {
-                        // Now the whole range.
+                        // The prefix was not enough. Scan the whole range.
                         control.scanned(open.peak_bytes());
                         *merged = None;
                         continue;
@@ -350,7 +352,8 @@ impl<D: DataSource> Leg<'_, D> {
                     if let Some(prefix) = read.prefix {
                         let same = current.take().filter(|(series, _)| *series == batch.series);
                         let rows_left = same.map_or(prefix.rows, |(_, rows_left)| rows_left);
-                        // Each call stops after so many results, so any further rows of their join are incomplete.
+                        // Each call stops after `prefix.rows` results, so any further joined rows are
+                        // incomplete.
                         let rows = rows_left.min(batch.times.len() as u64);
                         batch.slice(0..rows as usize);
                         *current = Some((batch.series.clone(), rows_left - rows));
@@ -363,12 +366,13 @@ impl<D: DataSource> Leg<'_, D> {
     }
 }
 
-/// The windows that `LIMIT` asks for, when the answer can be made of them alone: of one series, folded by the cores,
-/// whose windows stand where they stand whatever comes after them.
+/// The leading windows that may satisfy a `LIMIT` on their own. Applies to a single series with partial
+/// aggregation, whose windows do not depend on later data.
 struct FirstWindows {
     /// Inclusive bounds.
     read: (i64, i64),
-    /// Windows that must have values of each call: all, where empty ones are left out; else one shows that there are any.
+    /// The number of windows in which each call needs a value: all of them with `fill(none)`, otherwise one,
+    /// to prove that the call has data.
     windows_min: usize,
 }
 
@@ -377,7 +381,7 @@ impl FirstWindows {
         let (start, end) = plan.read;
         let every = plan.windows.plain()?.every;
         let has_reach = plan.windows.start == start && plan.windows.end == end;
-        // A call on a call leaves windows out, so that those that follow count too.
+        // Nested calls drop windows, so they may need later ones.
         let is_plain = plan
             .calls
             .iter()
@@ -400,7 +404,7 @@ impl FirstWindows {
             (end < MAX_TIME && start < last).then_some((last, end))
         };
         let windows_min = match plan.fill {
-            // The line to the next window with a value may start in the last one.
+            // Interpolating the last windows may need a value beyond the prefix.
             Fill::Linear => return None,
             Fill::None => usize::try_from(windows).ok()?,
             _ => 1,
@@ -410,7 +414,6 @@ impl FirstWindows {
 
     fn is_enough(&self, found: Option<&Merged>) -> bool {
         let Some(Merged::Partials { windows, partials, .. }) = found else { return false };
-        // Each call has to be known to have values, or to have all that are wanted.
         partials.iter().all(|partial| {
             let values = partial.values.present.as_ref().map_or(windows.len(), |present| present.count());
             values >= self.windows_min
@@ -433,7 +436,7 @@ pub async fn open<D: DataSource>(
     let output = match plan.partials.as_ref().filter(|_| way == Way::Together) {
         Some(calls) => ScanOutput::Partials {
             window: plan.windows.plain(),
-            // Calls name inputs; here every input is a column.
+            // Translate input indexes to scan column positions.
             calls: calls
                 .calls
                 .iter()
@@ -516,7 +519,7 @@ fn input_of_scan(scan: &MeasurementScan, plan: &Plan, found: Merged) -> InBatch 
     }
 }
 
-/// A subquery's rows as inputs; `None` when none of them passes the condition.
+/// Converts a subquery's rows to inputs. Returns `None` if no row matches the condition.
 fn input_of_subquery(read: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
     if let Some(filter) = &read.filter {
         let selected = filter.select(&batch.times, &batch.columns);
@@ -541,7 +544,7 @@ fn input_of_subquery(read: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> O
     Some(RowBatch { series: batch.series, times: batch.times, columns })
 }
 
-/// Numbers convert to one another; anything else of another type is absent.
+/// Converts between numeric types. Any other type mismatch yields nulls.
 fn cast(column: &Column, kind: Type) -> Column {
     let Some(wanted) = kind.field_type() else { return column.clone() };
     if column.field_type() == wanted {

@@ -1,6 +1,7 @@
-//! Joins what the cores answer: rows by group, time and series; partials by group and window.
+//! Merges the output of the cores: rows by group, time and series, and partial aggregates by group and
+//! window.
 //!
-//! Every core gives its chunks in order, so one chunk per core is held at a time.
+//! Each core returns its chunks in order, so only one chunk per core is buffered.
 
 use std::cmp::Ordering;
 use std::rc::Rc;
@@ -17,30 +18,30 @@ use crate::query::error::Result;
 use crate::query::rows;
 use crate::query::source::ChunkStream;
 
-/// Merged chunks of one scan. One per scan of a query.
+/// Merges the per-core streams of one scan.
 pub struct MergedScan<S> {
     heads: Vec<Head<S>>,
     descending: bool,
     kinds: Vec<PartialKind>,
-    /// The start of a single window, whatever part of its range a stream is of.
+    /// If the query has a single window, its start. Replaces the start that each sub-range's stream reports.
     whole: Option<i64>,
-    /// Rows come ahead, and those of equal times are to be ordered.
+    /// Set if the cores send lookahead rows and ties must follow InfluxDB's order.
     tie_order: Option<TieOrder>,
-    /// The tag set whose rows are being so merged.
+    /// The tag set that is being merged in tie order.
     ties: Option<(ScanGroup, Ties)>,
 }
 
 struct Head<S> {
     stream: S,
-    /// The tag sets to be handed on, by their first values; `None`: all.
+    /// The tag sets to return, matched against a prefix of the group's values. `None` returns all.
     only: Option<Rc<TagSets>>,
     chunk: Option<ScanChunk>,
-    /// Rows of the chunk already taken.
+    /// The number of rows consumed from `chunk`.
     at: usize,
     ended: bool,
 }
 
-/// A merged piece.
+/// A chunk of merged output.
 #[derive(Debug)]
 pub enum Merged {
     Rows { group: ScanGroup, times: Vec<i64>, columns: Vec<Column> },
@@ -73,7 +74,7 @@ impl<S: ChunkStream> Head<S> {
         })
     }
 
-    /// Times and columns of a chunk of rows; nothing of any other.
+    /// Returns the timestamps of the current chunk, or an empty slice if it holds no rows.
     fn times(&self) -> &[i64] {
         match &self.chunk {
             Some(ScanChunk::Rows { times, .. }) => times,
@@ -90,7 +91,7 @@ impl<S: ChunkStream> Head<S> {
 }
 
 impl<S: ChunkStream> MergedScan<S> {
-    /// `kinds`: those of the request's partial calls.
+    /// Creates a merge of `streams`. `kinds` lists the request's partial aggregates.
     pub fn new(streams: Vec<S>, descending: bool, kinds: Vec<PartialKind>) -> Self {
         let head = |stream| Head { stream, only: None, chunk: None, at: 0, ended: false };
         Self {
@@ -103,8 +104,8 @@ impl<S: ChunkStream> MergedScan<S> {
         }
     }
 
-    /// Streams of parts of a range, each to be restricted to some tag sets, or not. `whole`: the start of the range, where it is
-    /// one window.
+    /// Creates a merge of streams that each cover part of the time range and may be restricted to some tag
+    /// sets. `single_window_start` is the start of the range if the query has no interval.
     pub fn limited(
         streams: Vec<(S, Option<Rc<TagSets>>)>,
         descending: bool,
@@ -122,25 +123,25 @@ impl<S: ChunkStream> MergedScan<S> {
         }
     }
 
-    /// For streams of rows ahead.
+    /// Orders ties as InfluxDB does. The streams must send lookahead rows.
     pub fn with_ties(mut self, order: TieOrder) -> Self {
         self.tie_order = Some(order);
         self
     }
 
-    /// The most memory the scans held, all cores together, as far as they have ended.
+    /// Returns the summed peak memory of the streams that have finished.
     pub fn peak_bytes(&self) -> u64 {
         self.heads.iter().map(|head| head.stream.peak_bytes()).sum()
     }
 
-    /// The next piece; groups in order, each group's rows in order.
+    /// Returns the next chunk. Groups are ordered, as are the rows within a group.
     pub async fn next(&mut self) -> Result<Option<Merged>> {
         if self.ties.is_some()
             && let Some(rows) = self.tied_rows().await?
         {
             return Ok(Some(rows));
         }
-        // Those ahead are not in order of time, and need no other.
+        // Lookahead rows are not in time order and must not be reordered.
         let reverses_ties = self.descending && self.tie_order.is_none();
         for head in &mut self.heads {
             head.fill(reverses_ties).await?;
@@ -172,7 +173,7 @@ impl<S: ChunkStream> MergedScan<S> {
         }
     }
 
-    /// Rows of the tag set at hand; `None` at its end.
+    /// Returns the next rows of the current tag set, or `None` at its end.
     async fn tied_rows(&mut self) -> Result<Option<Merged>> {
         let Some((group, ties)) = &mut self.ties else { return Ok(None) };
         while let Step::Chunk(stream) = ties.step() {
@@ -190,7 +191,7 @@ impl<S: ChunkStream> MergedScan<S> {
             Some((times, columns)) => Ok(Some(Merged::Rows { group: group.clone(), times, columns })),
             None => {
                 let Some((group, ties)) = self.ties.take() else { return Ok(None) };
-                // Of an edge, what the cores sent beyond it is of no use.
+                // `first` and `last` do not need the remaining rows of the tag set.
                 for head in self.heads.iter_mut().filter(|_| ties.is_edge()) {
                     while head.group() == Some(&group) {
                         head.chunk = None;
@@ -202,7 +203,7 @@ impl<S: ChunkStream> MergedScan<S> {
         }
     }
 
-    /// All partials of a group: every core's, to the last chunk.
+    /// Reads and merges all partial aggregates of a group from every core.
     async fn partials(&mut self, group: ScanGroup, holders: &[usize]) -> Result<Merged> {
         let mut parts: Vec<(Vec<i64>, Vec<PartialColumn>)> = Vec::new();
         for &holder in holders {
@@ -228,7 +229,7 @@ impl<S: ChunkStream> MergedScan<S> {
         Ok(Merged::Partials { group, windows, partials })
     }
 
-    /// Rows of a group up to where the first core's chunk ends.
+    /// Merges the rows of a group until one core's chunk is exhausted.
     fn rows(&mut self, group: ScanGroup, holders: &[usize]) -> Merged {
         if let [holder] = holders {
             let head = &mut self.heads[*holder];
@@ -243,11 +244,11 @@ impl<S: ChunkStream> MergedScan<S> {
             return Merged::Rows { group, times: Vec::new(), columns: Vec::new() };
         }
         let descending = self.descending;
-        // The order first, then every column in one go.
+        // Compute the row order first, then copy each column in one pass.
         let mut order: Vec<RowAt> = Vec::new();
         let mut at: Vec<usize> = self.heads.iter().map(|head| head.at).collect();
         loop {
-            // The head whose row is first, and the second one, up to which the first may run on.
+            // Find the two earliest heads. The first can advance until it reaches the second.
             let mut first: Option<usize> = None;
             let mut second: Option<usize> = None;
             for &holder in holders {
@@ -274,7 +275,7 @@ impl<S: ChunkStream> MergedScan<S> {
             order.extend((at[first]..end).map(|row| (first as u32, row as u32)));
             at[first] = end;
             if end >= times.len() {
-                // What follows in this core's stream may come before the others' rows.
+                // This core's next chunk may precede the other cores' rows.
                 break;
             }
         }
@@ -292,12 +293,13 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 }
 
-/// Whether a group's first values are one of the tag sets.
+/// Returns whether a prefix of the group's values is one of the tag sets.
 fn is_among(only: &TagSets, group: &ScanGroup) -> bool {
     only.first().is_some_and(|any| only.contains(&group.values[..any.len().min(group.values.len())]))
 }
 
-/// Cores send rows of one time in order of their series; walking backwards they are to come in reverse order of it.
+/// Reverses each run of equal timestamps. Cores send ties in ascending series order, but descending queries
+/// need the opposite.
 fn ties_reversed(chunk: ScanChunk) -> ScanChunk {
     let ScanChunk::Rows { group, times, columns, series, series_keys } = chunk else { return chunk };
     if !times.windows(2).any(|pair| pair[0] == pair[1]) {
@@ -315,8 +317,8 @@ fn ties_reversed(chunk: ScanChunk) -> ScanChunk {
     ScanChunk::Rows { group, times, columns, series, series_keys }
 }
 
-/// Whether row `a` (of which head, which row) comes before `b`: by time, then by series key; both backwards when
-/// descending.
+/// Returns whether row `a` sorts before row `b` by time and series key, in the query's direction. Rows are
+/// `(head, row)` pairs.
 fn precedes<S>(heads: &[Head<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
     let (
         Some(ScanChunk::Rows { times, series, series_keys, .. }),

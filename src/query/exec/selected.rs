@@ -1,8 +1,9 @@
-//! One selector that brings other columns along: `last(x), *`, `max(x), host`.
+//! Optimizes a single selector with auxiliary columns, such as `last(x), *` or `max(x), host`.
 //!
-//! 1. Cores tell from statistics and newest rows alone at which time each tag set has its point.
-//! 2. Only rows of those times are read with all their columns. The selector chooses among them as among all: what it would
-//!    choose is there, and rows of one time keep their order.
+//! 1. The cores find the timestamp of each tag set's selected point, using only statistics and the newest
+//!    rows.
+//! 2. Only rows at those timestamps are read with all columns. The result is the same as for a full scan,
+//!    because the selected row is among them and ties keep their order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,14 +22,15 @@ use crate::query::plan::types::Type;
 use crate::query::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource};
 use crate::query::source::DataSource;
 
-/// Most times that are read each by itself: every one is a question to the cores.
+/// Maximum number of timestamps that are read individually. Each needs a request to the cores.
 const TIMES_MAX: usize = 128;
-/// Where there are more, the parts of the range that are read.
+/// The number of sub-ranges to read if there are more than `TIMES_MAX` timestamps.
 const PARTS_MAX: usize = 8;
-/// Most tag sets that are remembered with their times; of more, the whole range between the first and the last is read.
+/// Maximum number of tag sets to track. Beyond it, the whole range from the first to the last timestamp is
+/// read.
 const TAG_SETS_MAX: usize = 10_000;
 
-/// The way to read for a plan's selector, where it is one whose points bring something along.
+/// Returns the optimized read mode if the plan is a single selector with auxiliary columns.
 pub fn way(plan: &Plan) -> Option<Way> {
     let [call] = plan.calls.as_slice() else { return None };
     let CallNode::Reduce { function, from: CallInput::Column(column), windows, .. } = &call.node else {
@@ -46,7 +48,7 @@ pub fn way(plan: &Plan) -> Option<Way> {
     if plan.aux.is_empty() || !is_whole || has_slimit || plan.inputs[*column].kind == Type::Tag {
         return None;
     }
-    // Rows of one series that come from several sources are merged in an order that depends on all of them.
+    // If several sources return the same series, the merge order depends on all of their rows.
     let mut names: HashSet<&[u8]> = HashSet::new();
     let is_alone = plan.sources.iter().all(|source| match source {
         PlannedSource::Measurement(scan) => names.insert(&scan.at.schema.measurement),
@@ -55,7 +57,7 @@ pub fn way(plan: &Plan) -> Option<Way> {
     is_alone.then_some(Way::Selected { column: *column, kind })
 }
 
-/// What is read, in parts; `request` is that for all rows.
+/// Splits `request`, which covers all rows, into requests that cover the selected points.
 pub async fn parts<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
@@ -98,7 +100,8 @@ pub async fn parts<D: DataSource>(
     })
 }
 
-/// Times as ranges with their tag sets: each alone, or where they are too many parted at the widest gaps.
+/// Groups timestamps into ranges with their tag sets. Each timestamp gets its own range, unless there are too
+/// many; then the ranges are split at the widest gaps.
 fn joined(by_time: BTreeMap<i64, TagSets>) -> Vec<((i64, i64), TagSets)> {
     let parts_max = if by_time.len() <= TIMES_MAX { TIMES_MAX } else { PARTS_MAX };
     let times: Vec<i64> = by_time.keys().copied().collect();
@@ -132,7 +135,7 @@ mod tests {
         let few = joined(by_time(&mut [5, 6, 1_000].into_iter()));
         let ranges: Vec<_> = few.iter().map(|(range, sets)| (*range, sets.len())).collect();
         assert_eq!(ranges, [((5, 5), 1), ((6, 6), 1), ((1_000, 1_000), 1)]);
-        // A thousand hosts that report now, and one that went silent long ago.
+        // A thousand active hosts, and one that stopped reporting long ago.
         let many = joined(by_time(&mut [7].into_iter().chain(1_000_000..1_001_000)));
         assert_eq!(many.len(), PARTS_MAX);
         assert_eq!(many[0], ((7, 7), TagSets::from([host(7)])));

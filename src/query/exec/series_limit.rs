@@ -1,7 +1,8 @@
-//! SLIMIT and SOFFSET, and the LIMIT that `top` and `bottom` read by: bounds that InfluxDB applies shard by shard.
+//! Limits that InfluxDB applies per shard: SLIMIT, SOFFSET, and the input LIMIT of `top` and `bottom`.
 //!
-//! SLIMIT chooses among the tag sets a shard has, whether or not they have rows in range, in the order of the tags they
-//! have: `dc|host…` comes before `host…`. A tag set may so be chosen in one shard group and left out in the next.
+//! SLIMIT selects among the tag sets of a shard, whether or not they have rows in the time range. Tag sets
+//! are ordered by the tags that they contain, so `dc|host…` precedes `host…`. A tag set may therefore be
+//! selected in one shard group and skipped in the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -22,21 +23,23 @@ use crate::query::rows::{RowBatch, SeriesId};
 use crate::query::source::DataSource;
 use crate::query::source::catalogs::merge_catalogs;
 
-/// Most tag sets that are also told to the cores, which compare every series with each.
+/// Maximum number of tag sets that are pushed down as a filter. The cores compare every series with each of
+/// them.
 const FILTERED_MAX: usize = 64;
 
-/// Values of dimensions.
+/// A set of tag sets, each given as the values of the GROUP BY dimensions.
 pub type TagSets = BTreeSet<Vec<Vec<u8>>>;
 
-/// What is read of a part of the range: one shard group's, or that of several with the same choice.
+/// The tag sets to read in a time range. For SLIMIT, the range spans consecutive shard groups with the same
+/// selection.
 pub struct Chosen {
     pub time: TimeRange,
-    /// Of the outermost query's dimensions.
+    /// Values of the outermost query's dimensions.
     pub tag_sets: Rc<TagSets>,
 }
 
 impl Chosen {
-    /// The request for this part.
+    /// Restricts `request` to this selection.
     pub fn narrowed(&self, request: &ScanRequest, plan: &Plan) -> ScanRequest {
         let mut narrowed = request.clone();
         narrowed.time =
@@ -59,7 +62,7 @@ impl Chosen {
     }
 }
 
-/// Chooses the tag sets of every shard group; groups without any are left out.
+/// Applies SLIMIT and SOFFSET to each shard group. Omits groups in which no tag set is selected.
 pub async fn choose<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
@@ -72,7 +75,7 @@ pub async fn choose<D: DataSource>(
     let dimensions = &plan.dimensions[..plan.final_dimensions];
     let names = TagNames::new(dimensions.iter().map(String::as_bytes));
     let order = SeriesOrder::TagSets(dimensions.iter().map(|name| name.clone().into_bytes()).collect());
-    // Of each tag set a series is enough, and of these no more than are chosen or passed over.
+    // One series per tag set is enough, and only the first SOFFSET + SLIMIT tag sets are needed.
     let first = CatalogKind::FirstSeries { order, rows: scan.rows.clone() };
     let count_max = plan.soffset.saturating_add(plan.slimit);
     let mut chosen: Vec<Chosen> = Vec::new();
@@ -97,7 +100,7 @@ pub async fn choose<D: DataSource>(
     Ok(chosen)
 }
 
-/// Keys of the series a scan reads in a shard group; `limit`: most wanted of each core, 0 is all.
+/// Returns the keys of the series that `scan` reads in `time`. `limit` applies per core; 0 means unlimited.
 pub async fn series_keys<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
@@ -128,11 +131,12 @@ async fn keys_of<D: DataSource>(
     match merge_catalogs(source.catalog(&scan.at.place, &request).await?, &Pace::new()).await {
         None => Ok(Vec::new()),
         Some(CatalogReply::Series(keys)) => Ok(keys),
-        Some(_) => Err(QueryError::statement("BUG: a core answered another question")),
+        Some(_) => Err(QueryError::statement("BUG: unexpected response type for a series key request")),
     }
 }
 
-/// Refuses to read more series of a shard group than is allowed: each core sees only its own.
+/// Enforces `max-select-series` per shard group. The cores cannot do so, because each sees only its own
+/// series.
 pub async fn check_series<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
@@ -152,22 +156,22 @@ pub async fn check_series<D: DataSource>(
     Ok(())
 }
 
-/// `top(f, n)` and `bottom(f, n)` see only the first rows of a tag set in each shard group when the query has a LIMIT:
-/// LIMIT + OFFSET + 1 of them. That is how InfluxDB has it.
+/// Limits the input of `top(f, n)` and `bottom(f, n)`. With a LIMIT, InfluxDB reads only the first LIMIT +
+/// OFFSET + 1 rows of each tag set in each shard group.
 pub struct RowCap {
     /// Position of the column whose values are counted.
     column: usize,
     rows_max: u64,
-    /// Shard groups' ranges.
+    /// The time ranges of the shard groups.
     ranges: Vec<TimeRange>,
     series: Option<Rc<SeriesId>>,
-    /// The range at hand, and the values met in it.
+    /// The current shard group's range. `seen` counts the values in it.
     range: Option<TimeRange>,
     met: u64,
 }
 
 impl RowCap {
-    /// `None` where nothing is cut.
+    /// Returns `None` if the plan needs no cap.
     pub fn of<D: DataSource>(plan: &Plan, scan: &MeasurementScan, source: &D) -> Option<Self> {
         let [call] = plan.calls.as_slice() else { return None };
         let CallNode::Reduce { function, from: CallInput::Column(column), per, .. } = &call.node else {
@@ -187,7 +191,7 @@ impl RowCap {
         })
     }
 
-    /// Takes rows beyond the cap out.
+    /// Removes the rows that exceed the cap.
     pub fn cut(&mut self, batch: &mut RowBatch) {
         if self.series.as_ref() != Some(&batch.series) {
             self.series = Some(batch.series.clone());

@@ -1,14 +1,14 @@
-//! Rows of several series with equal times, in InfluxDB's order.
+//! Orders rows with equal timestamps as InfluxDB does.
 //!
-//! InfluxDB merges the series of a tag set, shard group by shard group, with the binary heap of Go's library. A heap does
-//! not keep equals in order: which of them comes first depends on all rows before. So the same heap is walked here, move
-//! for move, over all series of all cores.
+//! InfluxDB merges the series of a tag set with Go's `container/heap`, one shard group at a time. A heap is
+//! not stable, so the order of ties depends on all earlier rows. This module performs the same heap
+//! operations over the series of all cores.
 //!
-//! The heap takes a series' next row as soon as one of it is given out, wherever that next row lies. The cores therefore
-//! send rows ahead: each in the place of the row before it in its series, the first ones at once. What has been sent and
-//! not been taken yet is one row per series.
+//! The heap needs a series' next row as soon as its current row is popped, however much later that row is.
+//! The cores therefore send lookahead rows: each row is sent at the position of its predecessor in the
+//! series, and first rows are sent immediately. About one row per series is buffered.
 //!
-//! Equal times are further ordered by the texts that come along: column by column, up to the first that holds no text.
+//! Ties are further ordered by the auxiliary columns, up to the first that is not a string.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -21,46 +21,45 @@ use tidemark_engine::scan::request::ScanChunk;
 
 use super::{heap, rows};
 
-/// Most series whose rows of equal times are so ordered. Beyond it the heap would hold a row of each for little use, and
-/// equal times come in the order of series keys.
+/// Maximum number of series for which InfluxDB's order is reproduced. Beyond it, buffering a row per series
+/// is not worth the cost, and ties are ordered by series key.
 pub const TIED_SERIES_MAX: u64 = 1000;
 
-/// Rows given out at once.
+/// Maximum rows per output chunk.
 const PIECE_ROWS: usize = 1024;
 
-/// What the order depends on beside the rows.
+/// The parameters that determine the order of ties.
 #[derive(Debug, Clone)]
 pub struct TieOrder {
-    /// Columns compared on equal times; one that holds no text ends the comparison.
+    /// Columns compared on equal timestamps. The comparison stops at the first value that is not a string.
     pub texts: Vec<usize>,
-    /// Shard groups' ranges, ascending.
+    /// The time ranges of the shard groups, in ascending order.
     pub ranges: Vec<TimeRange>,
     pub descending: bool,
-    /// Only the first two rows are wanted, by which InfluxDB decides on `first` and `last`.
+    /// True if only the first two rows are needed, from which InfluxDB picks `first` or `last`.
     pub is_edge: bool,
 }
 
-/// A chunk's rows.
 #[derive(Debug)]
 struct Piece {
     times: Vec<i64>,
     columns: Vec<Column>,
 }
 
-/// One row of a piece, and the series it is of.
+/// A reference to one row of a chunk.
 #[derive(Debug, Clone)]
 struct Row {
-    /// Grows in the direction of the query.
+    /// The timestamp, bitwise inverted for descending queries so that it always ascends.
     time: i64,
     series: usize,
     piece: Rc<Piece>,
     at: usize,
 }
 
-/// The piece a core's stream is at.
+/// The read position in a core's current chunk.
 struct Current {
     piece: Rc<Piece>,
-    /// Per row, the number of its series here.
+    /// The index of each row's series in `TieMerger::series`.
     series: Vec<usize>,
     at: usize,
 }
@@ -68,37 +67,37 @@ struct Current {
 struct Series {
     key: Vec<u8>,
     stream: usize,
-    /// Time of the last row sent; its next one is sent in this one's place.
+    /// The timestamp of the last row received. The series' next row arrives at this position in the stream.
     sent: i64,
-    /// Sent and neither in the heap nor in `later`.
+    /// A received row that is not yet in `heap` or `later_groups`.
     next: Option<Row>,
 }
 
-/// The merge of one tag set's rows.
+/// Merges the rows of one tag set.
 pub struct Ties {
     order: TieOrder,
     series: Vec<Series>,
-    /// By stream and key: a series may be in several streams, of one shard group each.
+    /// Series indexes by stream and key. A series may appear in several streams, one per shard group.
     numbers: HashMap<(usize, Vec<u8>), usize>,
-    /// Per stream; `None` when its chunk is used up.
+    /// One cursor per stream, or `None` if its chunk is exhausted.
     currents: Vec<Option<Current>>,
-    /// Streams without further rows of the tag set.
+    /// Whether each stream has no more rows for this tag set.
     ended: Vec<bool>,
     heap: Vec<Row>,
     /// The shard group of the heap's rows.
     group: usize,
-    /// First rows in shard groups still to come, by the group's place in the direction of the query.
+    /// The first rows of later shard groups, keyed by the group's index in the query's direction.
     later: BTreeMap<usize, Vec<Row>>,
     has_begun: bool,
     out: Vec<Row>,
 }
 
-/// What has to happen before more can be given out.
+/// The action that the caller must take next.
 #[derive(Debug, PartialEq)]
 pub enum Step {
-    /// The stream's next chunk is wanted, by [`Ties::take`], or [`Ties::end`].
+    /// Supply this stream's next chunk with [`TieMerger::push_chunk`], or call [`TieMerger::end_stream`].
     Chunk(usize),
-    /// [`Ties::rows`] has enough, or all there are.
+    /// Call [`TieMerger::rows`], because the output chunk is full or the merge is complete.
     Rows,
 }
 
@@ -122,7 +121,7 @@ impl Ties {
         self.order.is_edge
     }
 
-    /// A stream's next chunk of the tag set.
+    /// Supplies a stream's next chunk for this tag set.
     pub fn take(&mut self, stream: usize, chunk: ScanChunk) {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return };
         let mut numbers = Vec::with_capacity(series_keys.len());
@@ -137,12 +136,12 @@ impl Ties {
         self.currents[stream] = Some(Current { piece: Rc::new(Piece { times, columns }), series, at: 0 });
     }
 
-    /// The stream has no more rows of the tag set.
+    /// Records that the stream has no more rows for this tag set.
     pub fn end(&mut self, stream: usize) {
         self.ended[stream] = true;
     }
 
-    /// Goes on until a chunk is wanted or a piece is full.
+    /// Merges until an input chunk is needed or the output chunk is full.
     pub fn step(&mut self) -> Step {
         if !self.has_begun {
             for stream in 0..self.currents.len() {
@@ -154,7 +153,7 @@ impl Ties {
             if self.order.is_edge {
                 self.begin_group();
                 let first = heap::pop(&mut self.heap, &|a, b| Self::precedes(&self.order, a, b));
-                // The next row of the same series has another time: it cannot stand between these.
+                // The same series' next row has a different timestamp, so it cannot come between tied rows.
                 self.out.extend(first);
                 self.out.extend(self.heap.first().cloned());
                 return Step::Rows;
@@ -168,7 +167,7 @@ impl Ties {
                 break;
             }
             let Row { time, series, .. } = self.heap[0];
-            // What comes after the row has to be known before it leaves the heap.
+            // The series' next row must be known before this one is popped.
             let stream = self.series[series].stream;
             if !self.receive(stream, time) {
                 return Step::Chunk(stream);
@@ -189,7 +188,7 @@ impl Ties {
         Step::Rows
     }
 
-    /// The rows given out since the last call; `None` when there are none.
+    /// Takes the rows merged since the last call, or returns `None` if there are none.
     pub fn rows(&mut self) -> Option<(Vec<i64>, Vec<Column>)> {
         let out = std::mem::take(&mut self.out);
         if out.is_empty() {
@@ -210,7 +209,8 @@ impl Ties {
         Some((times, columns))
     }
 
-    /// Takes the rows a stream sends in the place of rows up to `time`; `false` when its next chunk is wanted first.
+    /// Consumes the stream's lookahead rows whose predecessors are at or before `time`. Returns `false` if
+    /// the stream's next chunk is needed first.
     fn receive(&mut self, stream: usize, time: i64) -> bool {
         loop {
             let Some(current) = &mut self.currents[stream] else { return self.ended[stream] };
@@ -235,7 +235,7 @@ impl Ties {
         }
     }
 
-    /// Puts the first rows of the next shard group into the heap.
+    /// Builds the heap from the first rows of the next shard group. Returns `false` if there is none.
     fn begin_group(&mut self) -> bool {
         let Some((group, mut rows)) = self.later.pop_first() else { return false };
         self.group = group;
@@ -268,7 +268,7 @@ impl Ties {
     }
 }
 
-/// The place of a row's shard group, in the direction of the query.
+/// Returns the index of a row's shard group in the query's direction.
 fn group_of(order: &TieOrder, row: &Row) -> usize {
     let time = row.piece.times[row.at];
     let at = order.ranges.partition_point(|range| range.end <= time);
@@ -289,12 +289,12 @@ mod tests {
         TieOrder { texts: Vec::new(), ranges: vec![TimeRange::ALL], descending, is_edge: false }
     }
 
-    /// Series of `(key, times)` on one core, sent ahead; the series of the rows given out.
+    /// Merges `(key, times)` series from one core and returns the series key of each output row.
     fn merged(series: &[(&str, &[i64])], descending: bool) -> Vec<String> {
         merged_by(series, &[], plain(descending))
     }
 
-    /// As [`merged`], with these texts of each series in the columns behind its number.
+    /// Merges like [`merged`], with an extra string column for each entry of `texts`.
     fn merged_by(series: &[(&str, &[i64])], texts: &[&[Option<&str>]], order: TieOrder) -> Vec<String> {
         let descending = order.descending;
         let mut sent: Vec<(i64, usize, i64)> = Vec::new();
@@ -343,7 +343,7 @@ mod tests {
         out
     }
 
-    /// What series have before a time, or from it on.
+    /// Returns each series with only the timestamps that satisfy `predicate`.
     fn part<'a>(series: &[(&'a str, Vec<i64>)], is_meant: impl Fn(i64) -> bool) -> Vec<(&'a str, Vec<i64>)> {
         let times = |times: &Vec<i64>| times.iter().copied().filter(|time| is_meant(*time)).collect();
         series.iter().map(|(key, all)| (*key, times(all))).collect()
@@ -377,7 +377,11 @@ mod tests {
             let (early, late) = (alone(&|time| time < 10), alone(&|time| time >= 10));
             let want = if descending { format!("{late}{early}") } else { format!("{early}{late}") };
             assert_eq!(both, want);
-            assert_ne!(both, order_of(&series, plain(descending)), "one heap for both tells nothing");
+            assert_ne!(
+                both,
+                order_of(&series, plain(descending)),
+                "the test data must distinguish one heap from two"
+            );
         }
     }
 
@@ -391,7 +395,7 @@ mod tests {
         let (falling, same) = ([Some("4"), Some("3"), Some("2"), Some("1")], [Some("x"); 4]);
         assert_eq!(by(&[&falling], false), "dcba");
         assert_eq!(by(&[&falling], true), "abcd");
-        assert_eq!(by(&[&same, &falling], false), "dcba", "equal ones leave it to the next");
+        assert_eq!(by(&[&same, &falling], false), "dcba", "the next column breaks the tie");
         let untold = by(&[], false);
         assert_eq!(by(&[&[None; 4], &falling], false), untold);
         assert_ne!(untold, "dcba");
@@ -404,7 +408,7 @@ mod tests {
         assert_eq!(order.matches('a').count(), 1_500);
     }
 
-    /// As influxd 1.6.7 answers.
+    /// Recorded from influxd 1.6.7.
     #[test]
     fn equal_times_come_as_the_heap_has_them() {
         let all: &[i64] = &[1, 2, 3];
