@@ -1,6 +1,6 @@
-//! Fill of empty windows: `fill(null)`, a number, `previous`, `linear`.
+//! Fills empty windows with null, a number, the previous value or a linear interpolation.
 //!
-//! A series that has a point anywhere in the range gets one for every window of it.
+//! A series with at least one point in the time range gets a row for every window.
 
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
@@ -11,7 +11,7 @@ use crate::query::error::{QueryError, Result};
 use crate::query::functions::Points;
 use crate::query::window::{MAX_TIME, MIN_TIME, Windows};
 
-/// A number as a value of a column's type; strings and booleans have none.
+/// Converts a numeric fill to the column's type. Returns `None` for other fills, strings and booleans.
 pub fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
     match (fill, field_type) {
         (Fill::Integer(value), FieldType::Float) => Some(Value::Float(value as f64)),
@@ -24,7 +24,7 @@ pub fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
     }
 }
 
-/// As [`fill_value`], for windows: strings and booleans are made empty and false.
+/// Returns the [`fill_value`] for an empty window, using `""` for strings and `false` for booleans.
 pub fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Value> {
     fill_value(fill, field_type).or(match field_type {
         FieldType::String => Some(Value::String(Vec::new())),
@@ -33,9 +33,9 @@ pub fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Value> {
     })
 }
 
-/// Rows between two looks at whether to give way.
+/// Rows processed between yield checks.
 const STEP_ROWS: u64 = 1024;
-/// Nanoseconds, about, that a row takes.
+/// Estimated cost of one row, in nanoseconds.
 const ROW_NS: u64 = 30;
 
 /// Produces the filled windows of one series on demand, so that a consumer with a limit stops the work early.
@@ -44,7 +44,7 @@ pub struct Filler {
     fill: Fill,
     windows: Windows,
     ascending: bool,
-    /// Most windows that may be added; 0 is no limit.
+    /// Maximum number of windows to add; 0 means unlimited.
     buckets_max: u64,
     /// The length of a window in ns; `None` if `points` need no filling.
     every: Option<i64>,
@@ -78,7 +78,8 @@ impl Filler {
         }
     }
 
-    /// Fails if the range and `rows_wanted`, the number of rows that the consumer needs, both exceed `buckets_max`.
+    /// Fails if the range and `rows_wanted`, the number of rows that the consumer needs, both exceed
+    /// `buckets_max`.
     pub fn new(
         points: Points,
         fill: Fill,
@@ -106,7 +107,7 @@ impl Filler {
                     max: buckets_max,
                 });
             }
-            // All windows present, in the usual case of dense data.
+            // Dense data, the common case, needs no filling.
             if count == times.len() as u128 && first == expected && times.last() == Some(&end) {
                 return Ok(filler);
             }
@@ -116,7 +117,7 @@ impl Filler {
         Ok(filler)
     }
 
-    /// As [`new`](Self::new), for a consumer that ignores nulls. Omits the windows that the fill would leave null,
+    /// Creates a filler for a consumer that ignores nulls. Omits the windows that the fill would leave null,
     /// which may span years.
     pub fn without_nulls(
         points: Points,
@@ -141,7 +142,8 @@ impl Filler {
         Self::new(points, fill, windows, ascending, buckets_max, rows_wanted)
     }
 
-    /// Returns the next `count` rows, or all points at once if they need no filling. Returns no rows at the end.
+    /// Returns the next `count` rows, or all points at once if they need no filling. Returns no rows at the
+    /// end.
     pub async fn next(&mut self, count: u64, control: &Control) -> Result<Points> {
         let Some(every) = self.every else { return Ok(self.points.drain()) };
         let points = &self.points;
@@ -188,7 +190,7 @@ impl Filler {
     }
 }
 
-/// The value at `at` on the line between two points; integers are cut. Strings and booleans have no line.
+/// Interpolates linearly between two points, truncating integers. Returns `None` for strings and booleans.
 pub fn between(at: i64, (before, left): (i64, &Value), (after, right): (i64, &Value)) -> Option<Value> {
     let line = |left: f64, right: f64| {
         let slope = (right - left) / (after - before) as f64;
@@ -206,7 +208,7 @@ pub fn between(at: i64, (before, left): (i64, &Value), (after, right): (i64, &Va
     })
 }
 
-/// A column with its absent values replaced, for fills with a number.
+/// Replaces the nulls in a numeric column if `fill` is a number.
 pub fn fill_absent(column: Column, fill: Fill) -> Column {
     if column.present.is_none() {
         return column;

@@ -1,46 +1,48 @@
-//! Holt-Winters forecasts: damped trend, multiplicative seasons, fitted by the Nelder-Mead simplex method.
+//! Holt-Winters forecasting with a damped trend and multiplicative seasonality, fitted by the Nelder-Mead
+//! method.
 //!
-//! Model, first guesses and search are InfluxDB's, whose forecasts people have on their dashboards: the model runs on its own
-//! forecasts, not on the points; a walk leaves the seasons and the bounded weights it ended with in the parameters; and two
-//! corners are measured again when the simplex shrinks.
+//! The model, initial guesses and search match InfluxDB's, so that existing dashboards show the same
+//! forecasts. That includes three quirks: the model is fed its own forecasts instead of the observed points;
+//! each evaluation writes its final seasonal factors and clamped weights back to the parameters; and only two
+//! vertices are reevaluated when the simplex shrinks.
 //!
-//! A fit of many points takes long: it gives way, and may be ended, between two walks over the points.
+//! Fitting many points is slow, so it periodically yields and checks for cancellation.
 
 use crate::query::control::Control;
 use crate::query::error::{QueryError, Result};
 
-/// What is asked for.
+/// The arguments of a `holt_winters` call.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct HoltWinters {
     /// Points to forecast.
     pub horizon: usize,
-    /// Points of a season; below 2 there are none.
+    /// Points per season. Values below 2 disable seasonality.
     pub season: usize,
-    /// The fitted points too.
+    /// Whether to return the fitted points as well.
     pub with_fit: bool,
-    /// Distance of the points in ns.
+    /// The spacing of the points, in nanoseconds.
     pub interval: i64,
 }
 
-/// How far apart the halves of a season's first guess are tried.
+/// The grid of initial guesses for alpha, beta, gamma and phi.
 const GUESSES_LOWER: f64 = 0.3;
 const GUESSES_UPPER: f64 = 1.0;
 const GUESSES_STEP: f64 = 0.4;
-/// Of a first point, and of the first step, what the first guess of level and trend takes.
+/// The initial level and trend are this fraction of the first value and the first difference.
 const GUESS_SHARE: f64 = 0.5;
-/// The simplex ends when its values differ by no more.
+/// The search stops when the standard deviation of the vertices' errors falls below this value.
 const EPSILON: f64 = 1.0e-4;
 const ITERATIONS_MAX: usize = 1000;
-/// Most windows a fit covers; it walks all of them thousands of times.
+/// Maximum number of windows in a fit, which iterates over them thousands of times.
 const SLOTS_MAX: usize = 1 << 20;
-/// Longest season that is fitted: the simplex has a corner, of as many numbers, per point of a season.
+/// Maximum season length. The size of the simplex grows quadratically with it.
 const SEASON_MAX: usize = 1024;
-/// Nanoseconds, about, that one point of a walk takes.
+/// Estimated cost of evaluating the model for one point, in nanoseconds.
 const SLOT_NS: usize = 20;
-/// Points of a walk between two chances to give way.
+/// Points evaluated between yield checks.
 const STEP_SLOTS: usize = 1024;
 
-/// Forecast (and fit) of the points of one series; absent points are holes to be bridged.
+/// Returns the forecast for one series, preceded by the fitted points if requested. The input may have gaps.
 pub async fn forecast(
     wanted: HoltWinters,
     times: &[i64],
@@ -55,7 +57,7 @@ pub async fn forecast(
     }
     if season > SEASON_MAX {
         return Err(QueryError::statement(format!(
-            "holt_winters() takes seasons of {SEASON_MAX} points at most, got {season}"
+            "holt_winters() season length must be at most {SEASON_MAX}, got {season}"
         )));
     }
     if slot_of(last, interval) - slot_of(first, interval) >= SLOTS_MAX as i64 {
@@ -96,12 +98,12 @@ pub async fn forecast(
     Ok(points.collect())
 }
 
-/// The number of the nearest multiple of the interval.
+/// Returns `time / interval`, rounded to the nearest integer.
 fn slot_of(time: i64, interval: i64) -> i64 {
     time / interval + i64::from(time % interval > interval / 2)
 }
 
-/// Points by slots; what is missing between them is not a number. Of several in a slot the first counts.
+/// Returns one value per interval, with NaN for gaps. The first point in each interval wins.
 fn in_slots(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
     let first = slot_of(times[0], interval);
     let mut series = Vec::new();
@@ -115,9 +117,9 @@ fn in_slots(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
     series
 }
 
-/// Parameters are the weights of level, trend and seasons, the damping, the first level and trend, then the seasons.
+/// The parameter vector is `[alpha, beta, gamma, phi, initial level, initial trend, seasonal factors…]`.
 struct Model {
-    /// Points of a season; 0: there are none.
+    /// Points per season, or 0 without seasonality.
     season: usize,
     series: Vec<f64>,
 }
@@ -146,10 +148,10 @@ impl Model {
         guess
     }
 
-    /// The fit, and the forecast beyond the series: `length` slots in all.
+    /// Returns `length` values: the fit, followed by the forecast.
     async fn run(&self, parameters: &mut [f64], length: usize, control: &Control) -> Result<Vec<f64>> {
         let (weights, rest) = parameters.split_at_mut(4);
-        // As a comparison does: what is not a number stays so.
+        // NaN weights stay NaN.
         weights.iter_mut().for_each(|weight| *weight = weight.clamp(0.0, 1.0));
         let [alpha, beta, gamma, phi] = [weights[0], weights[1], weights[2], weights[3]];
         let (mut level, mut trend, seasons) = (rest[0], rest[1], &mut rest[2..]);
@@ -178,7 +180,7 @@ impl Model {
         Ok(out)
     }
 
-    /// Sum of the squared errors of the fit.
+    /// Returns the sum of the squared errors of the fit.
     async fn error(&self, parameters: &mut [f64], control: &Control) -> Result<f64> {
         let fitted = self.run(parameters, self.series.len(), control).await?;
         let mut error = 0.0;
@@ -195,7 +197,7 @@ impl Model {
     }
 }
 
-/// By squaring: the same to the last bit on every machine.
+/// Exponentiates by squaring, which gives bit-identical results on every platform.
 fn power(mut base: f64, mut exponent: usize) -> f64 {
     let mut result = 1.0;
     while exponent > 0 {
@@ -208,7 +210,7 @@ fn power(mut base: f64, mut exponent: usize) -> f64 {
     result
 }
 
-/// The downhill simplex method from a start point: (least error, where).
+/// Runs Nelder-Mead from `start` and returns the smallest error and its parameters.
 async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f64, Vec<f64>)> {
     let n = start.len();
     let size = n as f64;
@@ -234,7 +236,7 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
             control.spent(n as u64).await?;
         }
         center.iter_mut().for_each(|sum| *sum /= size);
-        // From the center towards a point, or away from it.
+        // Moves from the centroid toward `point` by `factor`.
         let towards = |point: &[f64], share: f64| -> Vec<f64> {
             center.iter().zip(point).map(|(center, x)| center + share * (x - center)).collect()
         };
@@ -277,7 +279,7 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
     Ok((model.error(&mut corners[least], control).await?, found))
 }
 
-/// Where the least error stands, the greatest but one, and the greatest.
+/// Returns the indexes of the smallest, second largest and largest errors.
 fn order(errors: &[f64]) -> (usize, usize, usize) {
     let (mut least, mut worst) = (0, 0);
     for (at, error) in errors.iter().enumerate() {

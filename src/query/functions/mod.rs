@@ -1,11 +1,11 @@
-//! The functions of the select list, over the points of one series at a time.
+//! InfluxQL functions, evaluated over one series at a time.
 //!
-//! * [`reduce`]: aggregates and selectors, a window at a time;
-//! * [`transform`]: point by point, with memory of the points before;
-//! * [`technical`]: the moving averages and oscillators of technical analysis;
-//! * `holt_winters`: forecasts;
-//! * [`fill`]: what stands in windows without points;
-//! * [`order`]: rows by value.
+//! * [`reduce`]: aggregates and selectors, evaluated per window;
+//! * [`transform`]: stateful point-by-point transformations;
+//! * [`technical`]: moving averages and oscillators for technical analysis;
+//! * `holt_winters`: forecasting;
+//! * [`fill`]: values for empty windows;
+//! * [`order`]: sorting rows by value as InfluxDB does.
 
 pub mod fill;
 pub mod holt_winters;
@@ -18,7 +18,7 @@ use tidemark_engine::model::{Column, FieldType, Value};
 
 use super::rows;
 
-/// Points of one call in one series: a time, a value that may be absent, and the fields chosen along with it.
+/// The results of one call for one series: timestamps, nullable values and auxiliary columns.
 #[derive(Debug, Clone)]
 pub struct Points {
     pub times: Vec<i64>,
@@ -49,7 +49,7 @@ impl Points {
         }
     }
 
-    /// Keeps some points.
+    /// Retains only the points in the given range.
     pub fn keep(&mut self, points: std::ops::Range<usize>) {
         if points == (0..self.times.len()) {
             return;
@@ -59,7 +59,7 @@ impl Points {
         self.aux = self.aux.iter().map(|column| rows::slice(column, points.clone())).collect();
     }
 
-    /// Takes what is there, leaving none.
+    /// Takes all points, leaving `self` empty.
     pub fn drain(&mut self) -> Self {
         let types: Vec<FieldType> = self.aux.iter().map(Column::field_type).collect();
         let empty = Self::empty(self.values.field_type(), &types);
@@ -73,7 +73,7 @@ impl Points {
     }
 }
 
-/// The number in a column as a float; integers are converted.
+/// Returns a numeric value as a float, or `None` if it is null or not a number type.
 pub fn float_at(column: &Column, row: usize) -> Option<f64> {
     use tidemark_engine::model::ColumnData;
     if !column.is_present(row) {

@@ -1,20 +1,23 @@
-//! Rows in order of their values, equal ones as InfluxDB leaves them.
+//! An unstable sort that reproduces the behavior of `sort.Sort` in Go's standard library.
 //!
-//! `percentile` and `mode` show which of several equal values was chosen: by its time, or by the fields that come with
-//! it. InfluxDB sorts with Go's `sort.Sort`, which is not stable, so the order of equals is that algorithm's: a
-//! pattern-defeating quicksort that is insertion sort for up to twelve rows. Every choice of it below is therefore part
-//! of the answer; none is a matter of taste.
+//! The algorithm is pattern-defeating quicksort (pdqsort, by Orson Peters), which Go has used since version
+//! 1.19. This module follows `pdqsort` and its helpers in `src/sort/zsortinterface.go`, and `xorshift` in
+//! `src/sort/sort.go` (copyright The Go Authors, BSD 3-Clause license).
+//!
+//! InfluxDB sorts with `sort.Sort`, and `percentile` and `mode` reveal which of several equal values was
+//! selected, through its timestamp or auxiliary fields. Changing any threshold, comparison or swap here can
+//! therefore change query results.
 
-/// Longest range that is sorted by insertion.
+/// Maximum length for insertion sort.
 const INSERTION_MAX: usize = 12;
-/// From here on the pivot is a median of medians, and sorted ranges are mended rather than partitioned.
+/// Minimum length for a median-of-medians pivot and for shifting rows in a partial insertion sort.
 const LONG: usize = 50;
-/// Exchanges of a pivot's choice when all comparisons went against the order.
+/// The number of swaps during pivot selection if every comparison is out of order.
 const EXCHANGES_MAX: usize = 12;
-/// Neighbours out of order that are mended before a range counts as unsorted.
+/// Maximum number of adjacent out-of-order pairs that a partial insertion sort fixes.
 const MENDED_MAX: usize = 5;
 
-/// Positions `0..length` in order; `less` compares two positions.
+/// Returns the indexes `0..length`, sorted by `less`.
 pub fn ordered(length: usize, less: &dyn Fn(usize, usize) -> bool) -> Vec<usize> {
     let mut rows = Rows { rows: (0..length).collect(), less };
     if length > 1 {
@@ -44,7 +47,7 @@ impl Rows<'_> {
         self.rows.swap(a, b);
     }
 
-    /// Sorts `start..end`; after `bad_left` bad pivots by heap.
+    /// Sorts `start..end`, falling back to heapsort after `bad_pivots_left` unbalanced partitions.
     fn sort(&mut self, mut start: usize, mut end: usize, mut bad_left: u32) {
         let mut was_balanced = true;
         let mut was_partitioned = true;
@@ -69,7 +72,8 @@ impl Rows<'_> {
             if was_balanced && was_partitioned && hint == Hint::Increasing && self.mended(start, end) {
                 return;
             }
-            // All that is left is not less than what stands before: rows equal to the pivot are done with.
+            // No row in the range is less than the preceding row. If the pivot equals that row, the rows
+            // equal to the pivot need no further sorting.
             if start > 0 && !self.less(start - 1, pivot) {
                 start = self.partition_equal(start, end, pivot);
                 continue;
@@ -127,7 +131,8 @@ impl Rows<'_> {
         }
     }
 
-    /// Rows below the pivot, it, the others; its place, and whether they stood so already.
+    /// Partitions the range around the pivot. Returns the pivot's new index and whether the range was already
+    /// partitioned.
     fn partition(&mut self, start: usize, end: usize, pivot: usize) -> (usize, bool) {
         self.swap(start, pivot);
         let (mut low, mut high) = (start + 1, end - 1);
@@ -150,7 +155,8 @@ impl Rows<'_> {
         }
     }
 
-    /// Rows equal to the pivot, then the greater ones; there are no smaller ones. Where the latter begin.
+    /// Moves the rows equal to the pivot before the greater rows, and returns the index of the first greater
+    /// row. No row may be less than the pivot.
     fn partition_equal(&mut self, start: usize, end: usize, pivot: usize) -> usize {
         self.swap(start, pivot);
         let (mut low, mut high) = (start + 1, end - 1);
@@ -170,7 +176,7 @@ impl Rows<'_> {
         }
     }
 
-    /// Mends a few neighbours out of order; whether the range is sorted then.
+    /// Fixes a few adjacent out-of-order pairs, and returns whether the range is then sorted.
     fn mended(&mut self, start: usize, end: usize) -> bool {
         let mut at = start + 1;
         for _ in 0..MENDED_MAX {
@@ -202,7 +208,7 @@ impl Rows<'_> {
         false
     }
 
-    /// Exchanges a few rows, to break the pattern that made a pivot bad.
+    /// Swaps a few rows to break up patterns that cause unbalanced partitions.
     fn scatter(&mut self, start: usize, end: usize) {
         let length = end - start;
         let mask = (1u64 << (usize::BITS - length.leading_zeros())) - 1;
@@ -281,7 +287,7 @@ mod tests {
         }
     }
 
-    /// As a program in Go sorts them.
+    /// Matches Go's `sort.Sort`.
     #[test]
     fn few_equal_rows_keep_their_order_and_many_do_not() {
         let few = [2, 1, 2, 1, 1];

@@ -1,7 +1,7 @@
-//! Aggregates and selectors: the points of a window become one point, or some.
+//! Aggregates and selectors, which reduce the points of a window to one or more results.
 //!
-//! Count, sum, mean and spread fold as rows come; selectors keep the best row seen; the others hold a window's
-//! points until it ends.
+//! `count`, `sum`, `mean` and `spread` accumulate incrementally. `min`, `max`, `first` and `last`
+//! periodically discard all but the best row. The other functions buffer a window's points until it ends.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -35,7 +35,7 @@ pub enum Reduce {
 }
 
 impl Reduce {
-    /// The type of the points, given that of the argument.
+    /// Returns the result type for an argument of type `input`.
     pub fn output(&self, input: FieldType) -> FieldType {
         match self {
             Self::Count => FieldType::Integer,
@@ -44,7 +44,7 @@ impl Reduce {
         }
     }
 
-    /// Whether the function can be computed for the type.
+    /// Returns whether the function supports arguments of type `input`.
     pub fn accepts(&self, input: FieldType) -> bool {
         let number = matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned);
         match self {
@@ -59,15 +59,15 @@ impl Reduce {
     }
 }
 
-/// Rows held before a selector's buffer is cut back to its best row.
+/// Rows buffered before a selector discards all but the best one.
 const SELECTOR_ROWS: usize = 4096;
 
-/// One call in one series.
+/// Evaluates one aggregate or selector over one series.
 #[derive(Debug)]
 pub struct Reducer {
     function: Reduce,
     windows: Windows,
-    /// The times of the result are window starts, else those of the chosen points.
+    /// True if results use the window's start as their timestamp instead of the selected point's.
     at_window: bool,
     window: Option<(i64, i64)>,
     fold: Fold,
@@ -75,7 +75,7 @@ pub struct Reducer {
     values: Column,
     aux: Vec<Column>,
     random: u64,
-    /// Results there were before each window whose points gave none.
+    /// For each window that had points but no result, the number of results before it.
     pub holes: Vec<usize>,
     pub out: Points,
 }
@@ -114,11 +114,12 @@ impl Reducer {
         }
     }
 
-    /// Takes rows in order; those without a value are passed over.
+    /// Consumes rows in order, skipping nulls.
     pub fn push(&mut self, times: &[i64], values: &Column, aux: &[&Column]) {
         let windows = self.windows;
         windows.runs(times, |start, end, rows| {
-            // Rows of a subquery may come back to a window: what is absent between them does not part them.
+            // A subquery's rows may return to an earlier window. Null rows in between must not close that
+            // window.
             if values.present.is_some() && !rows.clone().any(|row| values.is_present(row)) {
                 return;
             }
@@ -130,7 +131,7 @@ impl Reducer {
         });
     }
 
-    /// Ends the series.
+    /// Closes the last window of the series.
     pub fn finish(&mut self) {
         self.close();
     }
@@ -170,7 +171,7 @@ impl Reducer {
         }
     }
 
-    /// Ends the current window and puts its points out.
+    /// Closes the current window and appends its results to `out`.
     fn close(&mut self) {
         let Some((start, _)) = self.window.take() else { return };
         let start = if start <= crate::query::window::MIN_TIME { 0 } else { start };
@@ -251,7 +252,7 @@ impl Reducer {
         }
     }
 
-    /// The row a selector chooses among those held.
+    /// Returns the buffered row that the selector picks.
     fn best(&self) -> usize {
         let mut best = 0;
         for row in 1..self.times.len() {
@@ -270,7 +271,7 @@ impl Reducer {
         best
     }
 
-    /// On equal times the larger value wins; of booleans, `first` takes the smaller.
+    /// Breaks a timestamp tie in favor of the larger value, except that `first` prefers `false` for booleans.
     fn prefer_on_tie(&self, by_value: Ordering, first: bool) -> Ordering {
         let is_boolean = matches!(self.values.data, ColumnData::Boolean(_));
         if is_boolean && first { by_value } else { by_value.reverse() }
@@ -338,7 +339,7 @@ impl Fold {
     }
 }
 
-/// `max - min` of one type.
+/// Returns `max - min`, or `None` unless both have the same numeric type.
 pub fn spread(min: &Value, max: &Value) -> Option<Value> {
     Some(match (min, max) {
         (Value::Float(min), Value::Float(max)) => Value::Float(max - min),
@@ -357,7 +358,7 @@ fn compare_numbers(a: &Value, b: &Value) -> Ordering {
     }
 }
 
-/// Rows in order of their values.
+/// Returns the row indexes sorted by value.
 fn sorted_rows(values: &Column) -> Vec<usize> {
     ordered(values.len(), &|a, b| rows::compare(values, a, values, b).is_lt())
 }
@@ -398,9 +399,10 @@ fn median(values: &Column) -> Option<f64> {
     }
 }
 
-/// The row of the most frequent value. Of equally frequent ones that whose first point is earliest, except that a
-/// value with one point only never takes the place of one before it: so InfluxDB has it. Of booleans as often true as
-/// false, true.
+/// Returns the row of the most frequent value.
+///
+/// As in InfluxDB, ties go to the value whose first point is earliest, except that a value that occurs only
+/// once never replaces a smaller one. For booleans, `true` wins a tie.
 fn mode(times: &[i64], values: &Column) -> usize {
     if let ColumnData::Boolean(values) = &values.data {
         let trues = values.iter().filter(|value| **value).count();
@@ -432,7 +434,8 @@ fn mode(times: &[i64], values: &Column) -> usize {
 
 fn stddev(values: &Column) -> Option<f64> {
     let floats: Vec<f64> = (0..values.len()).filter_map(|row| super::float_at(values, row)).collect();
-    // Of one point there is no deviation: a number that is none, which calculations go on with and answers show as null.
+    // The standard deviation of one point is NaN, which propagates through calculations and is encoded as
+    // null.
     if floats.len() < 2 {
         return Some(f64::NAN);
     }
@@ -447,7 +450,8 @@ fn stddev(values: &Column) -> Option<f64> {
     Some((variance / (count - 1.0)).sqrt())
 }
 
-/// Rows of the first point of each value, by ascending time whatever the query's order, then value.
+/// Returns the first row of each distinct value, sorted by ascending time and then value, regardless of the
+/// query's order.
 fn distinct(times: &[i64], values: &Column) -> Vec<usize> {
     #[derive(PartialEq, Eq, Hash)]
     enum Key {
@@ -474,11 +478,11 @@ fn distinct(times: &[i64], values: &Column) -> Vec<usize> {
     kept
 }
 
-/// `size` of `length` rows, each as likely, in order.
+/// Picks `size` of `length` rows by reservoir sampling and returns them in order.
 fn sample(length: usize, size: usize, random: &mut u64) -> Vec<usize> {
     let mut chosen: Vec<usize> = (0..length.min(size)).collect();
     for row in size..length {
-        // xorshift64*: fair enough for a sample, and repeatable from its seed.
+        // xorshift64* is uniform enough for sampling and is reproducible from its seed.
         *random ^= *random >> 12;
         *random ^= *random << 25;
         *random ^= *random >> 27;
@@ -491,7 +495,8 @@ fn sample(length: usize, size: usize, random: &mut u64) -> Vec<usize> {
     chosen
 }
 
-/// The `n` best rows by value, earlier ones among equals, in ascending order of time whatever the query's.
+/// Returns the `n` best rows by value, preferring earlier rows on ties. The result is in ascending time
+/// order, regardless of the query's order.
 fn best_rows(times: &[i64], values: &Column, n: usize, top: bool) -> Vec<usize> {
     let mut order: Vec<usize> = (0..times.len()).collect();
     order.sort_by(|a, b| {

@@ -1,29 +1,29 @@
-//! The moving averages and oscillators of technical analysis.
+//! Moving averages and oscillators for technical analysis.
 //!
-//! Every one takes numbers in order and answers with a number once it has seen enough of them. They begin as InfluxDB's do,
-//! so that dashboards show the same lines from the first point on: an average of few numbers gives the newest more weight,
-//! and an oscillator takes the first number for a change from zero.
+//! Each function consumes values in order and produces results after a hold period. Warmup matches InfluxDB,
+//! so dashboards show the same lines from the first point: an average of few values weights the newest more
+//! heavily, and an oscillator treats the first value as a change from zero.
 
 use std::collections::VecDeque;
 
-/// What an average does until it has a period's worth of numbers.
+/// How an average behaves until it has seen a full period of values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Warmup {
-    /// Exponential from the beginning, with the weights of a period as long as there are numbers.
+    /// Exponential from the start, using the number of values seen as the period.
     Exponential,
-    /// The mean of the numbers so far.
+    /// The arithmetic mean of the values seen.
     Simple,
     /// Oscillators only: plain sums, no smoothing.
     None,
 }
 
-/// One exponential average.
+/// An exponential moving average.
 #[derive(Debug, Clone)]
 struct Average {
     period: usize,
     count: usize,
     last: f64,
-    /// The weight of a new number, once warm.
+    /// The weight of a new value after warmup.
     weight: f64,
     warmup: Warmup,
 }
@@ -33,7 +33,7 @@ impl Average {
         Self { period, count: 0, last: 0.0, weight: 2.0 / (period as f64 + 1.0), warmup }
     }
 
-    /// Wilder's smoothing, of changes: one fewer than numbers.
+    /// Creates an average with Wilder's smoothing. `period` changes require `period + 1` values.
     fn wilder(period: usize, warmup: Warmup) -> Self {
         Self { weight: 1.0 / period as f64, ..Self::new(period + 1, warmup) }
     }
@@ -54,7 +54,7 @@ impl Average {
         self.count == self.period
     }
 
-    /// Whether an average of this one may begin.
+    /// Returns whether this average's output may feed the next nested average.
     fn gives(&self) -> bool {
         self.warmup != Warmup::Simple || self.is_warm()
     }
@@ -62,14 +62,14 @@ impl Average {
 
 #[derive(Debug, Clone)]
 enum Kind {
-    /// One to three averages of one another, combined: EMA, DEMA, TEMA.
+    /// One to three nested averages: EMA, DEMA or TEMA.
     Nested(Vec<Average>),
     /// The rate of change of a triple average, in percent.
     Trix {
         averages: Vec<Average>,
         last: f64,
     },
-    /// Relative strength: what rises against all that moves, smoothed.
+    /// The relative strength index: smoothed gains as a share of all smoothed movement.
     Rsi(Moves),
     /// Chande's momentum, smoothed.
     SmoothMomentum(Moves),
@@ -83,7 +83,7 @@ enum Kind {
     },
 }
 
-/// Averages of how far numbers rise and fall.
+/// Moving averages of gains and losses.
 #[derive(Debug, Clone)]
 struct Moves {
     up: Average,
@@ -103,7 +103,7 @@ impl Moves {
     }
 }
 
-/// Chande's momentum: rises minus falls over their sum, of the changes of a period.
+/// Chande's momentum oscillator: `(gains - losses) / (gains + losses)` over one period.
 #[derive(Debug, Clone)]
 struct Momentum {
     changes: VecDeque<f64>,
@@ -136,7 +136,7 @@ impl Momentum {
 /// Kaufman's efficiency ratio: the net change of a period over the sum of its changes.
 #[derive(Debug, Clone)]
 struct Efficiency {
-    /// The last numbers, each with its change.
+    /// The most recent values, each with its absolute change.
     numbers: VecDeque<(f64, f64)>,
     path: f64,
 }
@@ -161,20 +161,21 @@ impl Efficiency {
     }
 }
 
-/// A function with its memory. One per call and series.
+/// The state of a technical analysis function for one call and series.
 #[derive(Debug, Clone)]
 pub struct Technical {
     kind: Kind,
-    /// Numbers still to be seen before the first answer.
+    /// The number of values still to consume before the first result.
     hold: usize,
 }
 
 impl Technical {
-    /// `hold`: numbers before the first answer; `None`: as many as the function needs to settle.
+    /// Creates the function called `name`, or returns `None` if there is none. `hold` is the number of values
+    /// consumed before the first result, and defaults to the function's warmup length.
     pub fn by_name(name: &str, period: usize, hold: Option<usize>, warmup: Option<Warmup>) -> Option<Self> {
         let smooth = warmup.unwrap_or(Warmup::Exponential);
         let averages = |count| vec![Average::new(period, smooth); count];
-        // Simple averages wait for one another.
+        // With simple warmup, each nested average starts only after the previous one is warm.
         let settle = |count| if smooth == Warmup::Simple { count * (period - 1) } else { period - 1 };
         let (kind, settle) = match name {
             "exponential_moving_average" => (Kind::Nested(averages(1)), settle(1)),
@@ -197,7 +198,7 @@ impl Technical {
         Some(Self { kind, hold: hold.unwrap_or(settle) })
     }
 
-    /// Takes the next number.
+    /// Consumes a value. Returns `None` during the hold period or if the result is not finite.
     pub fn next(&mut self, value: f64) -> Option<f64> {
         let result = self.kind.next(value);
         if self.hold > 0 {
@@ -236,12 +237,12 @@ impl Kind {
             Self::Momentum(momentum) => momentum.add(value),
             Self::Efficiency(efficiency) => efficiency.add(value),
             Self::Adaptive { efficiency, count, last } => {
-                // Until a period has passed it begins anew at the last number.
+                // During the first period, restart from the previous value.
                 if *count <= efficiency.numbers.len() {
                     *last = efficiency.last();
                     *count += 1;
                 }
-                // Between the averages of two and of thirty numbers, by efficiency.
+                // The efficiency ratio interpolates between the smoothing constants for periods 2 and 30.
                 let smoothing = (efficiency.add(value) * (2.0 / 3.0 - 2.0 / 31.0) + 2.0 / 31.0).powi(2);
                 *last += smoothing * (value - *last);
                 *last
@@ -250,7 +251,7 @@ impl Kind {
     }
 }
 
-/// Averages of averages. One that is not to begin yet hands on what it is given.
+/// Feeds `value` through nested averages. An average that cannot start yet passes its input through.
 fn nest(averages: &mut [Average], value: f64, results: &mut [f64; 3]) {
     let (mut input, mut may_begin) = (value, true);
     for (average, result) in averages.iter_mut().zip(results) {

@@ -1,4 +1,4 @@
-//! Functions that turn points into points, one after the other: differences, rates, running sums.
+//! Point-by-point transformations, such as differences, rates and running sums.
 
 use tidemark_engine::model::{Column, FieldType, Value};
 
@@ -9,7 +9,7 @@ use crate::query::window::Windows;
 
 #[derive(Debug, Clone)]
 pub enum Transform {
-    /// Per `unit` ns.
+    /// The rate of change per `unit` nanoseconds.
     Derivative {
         unit: i64,
         non_negative: bool,
@@ -21,11 +21,11 @@ pub enum Transform {
         size: usize,
     },
     CumulativeSum,
-    /// In `unit` ns.
+    /// The time between points, in multiples of `unit` nanoseconds.
     Elapsed {
         unit: i64,
     },
-    /// Area per `unit` ns, cut at the borders of windows.
+    /// The area under the curve per `unit` nanoseconds, split at window boundaries.
     Integral {
         unit: i64,
     },
@@ -47,7 +47,7 @@ impl Transform {
     }
 }
 
-/// One transformation in one series.
+/// Evaluates one transformation over one series.
 #[derive(Debug)]
 pub struct Transformer {
     transform: Transform,
@@ -80,7 +80,7 @@ impl Transformer {
         }
     }
 
-    /// Takes points in order; absent values are passed over.
+    /// Consumes points in order, skipping nulls.
     pub fn push(&mut self, times: &[i64], values: &Column) {
         for (row, &time) in times.iter().enumerate() {
             if let Some(value) = values.get(row) {
@@ -93,7 +93,7 @@ impl Transformer {
         match &mut self.transform {
             Transform::Derivative { unit, non_negative } => {
                 let (unit, non_negative) = (*unit, *non_negative);
-                // Only the first of several points of one time counts.
+                // Only the first point at each timestamp is used.
                 let Some((before, previous)) = &self.previous else {
                     self.previous = Some((time, value));
                     return;
@@ -146,7 +146,8 @@ impl Transformer {
             }
             Transform::MovingAverage { size } => {
                 let size = *size;
-                // The oldest leaves before the newest enters: the order decides the last bits of a float.
+                // Subtract the oldest value before adding the newest, because the order affects
+                // floating-point rounding.
                 if self.buffer.len() < size {
                     self.add(&value, float);
                     self.buffer.push(value);
@@ -184,7 +185,8 @@ impl Transformer {
             }
             Transform::Integral { unit } => {
                 let unit = *unit as f64;
-                // Without windows the result stands at the beginning of the range, that of floats at 0: so InfluxDB has it.
+                // As in InfluxDB, the timestamp without an interval is the start of the range, or 0 for
+                // floats.
                 let is_float = matches!(value, Value::Float(_));
                 let start = if is_float || self.windows.start <= MIN_TIME { 0 } else { self.windows.start };
                 self.integral(time, float, unit, start);
@@ -214,7 +216,7 @@ impl Transformer {
         }
     }
 
-    /// `(start, end)` of the window in the direction of time's walk.
+    /// Returns the bounds of the window that contains `time`, in the query's direction.
     fn directed_window(&self, time: i64) -> (i64, i64) {
         let (start, end) = self.windows.bounds(time);
         if self.ascending { (start, end) } else { (end, start) }
@@ -233,7 +235,7 @@ impl Transformer {
         }
         let (start, end) = self.window.unwrap_or((0, 0));
         if windowed && (if self.ascending { time >= end } else { time <= end }) {
-            // The area up to the border belongs to the window before it.
+            // The area up to the boundary belongs to the previous window.
             if before != end {
                 let at_border =
                     previous + (value - previous) * ((end - before) as f64 / (time - before) as f64);
@@ -249,7 +251,7 @@ impl Transformer {
         self.previous = Some((time, Value::Float(value)));
     }
 
-    /// Ends the series.
+    /// Emits the last window of an integral at the end of the series.
     pub fn finish(&mut self) {
         if matches!(self.transform, Transform::Integral { .. })
             && let (Some((before, _)), Some((start, _))) = (&self.previous, self.window)
