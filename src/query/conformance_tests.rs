@@ -1,7 +1,8 @@
-//! Plays the SELECTs of the conformance data against [`super::source::memory`]: writes, queries, answers as JSON text.
+//! Runs the SELECT statements of the conformance suite against [`super::source::memory`] and compares the
+//! JSON responses.
 //!
-//! The folder is named by `TIDEMARK_CONFORMANCE`; without it the test says so and passes. Cases that change or show
-//! what there is (SHOW, DROP, DELETE, INTO…) belong to the tests of the whole server.
+//! `TIDEMARK_CONFORMANCE` names the data directory. The server tests cover the other statements (SHOW, DROP,
+//! DELETE, INTO).
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use crate::influxql::{ResolvedStatement, Statement, parse_query, parse_statement
 
 const NOW: i64 = 1_700_000_000_000_000_000;
 
-/// Line protocol through a second implementation: this test is not about the parser.
+/// Writes line protocol to `source`. Uses an independent parser, because the parser is not under test.
 pub fn write(source: &mut MemorySource, database: &str, retention_policy: &str, unit: i64, data: &str) {
     let Ok(place) = source.place(database, retention_policy) else { return };
     for line in influxdb_line_protocol::parse_lines(data).flatten() {
@@ -58,7 +59,7 @@ fn parameter<'a>(entry: &'a Json, name: &str) -> &'a str {
     entry["params"][name][0].as_str().unwrap_or_default()
 }
 
-/// Numbers by value, everything else as it is.
+/// Compares two JSON values, treating numerically equal numbers as equal.
 fn same(a: &Json, b: &Json) -> bool {
     match (a, b) {
         (Json::Number(a), Json::Number(b)) => {
@@ -99,10 +100,11 @@ pub fn answer(source: &MemorySource, statements: &[Statement], entry: &Json) -> 
     String::from_utf8(encoder.take()).ok()
 }
 
-/// Where the answer differs and why: docs/compatibility.md, rows of equal times.
+/// Cases with a known difference in the order of rows with equal timestamps; see docs/compatibility.md.
 const DIFFERENT: [&str; 1] = ["v1.8/Query_OrderByTime#2"];
 
-/// What the source in memory does not do: refuse points, know the time, delete, write results.
+/// Returns whether the entry needs a feature that the in-memory source does not have: rejecting points, the
+/// current time, deletes or INTO.
 fn changes_what_there_is(kind: &str, entry: &Json) -> bool {
     let text = entry.to_string();
     match kind {
@@ -201,6 +203,6 @@ fn selects_of_the_server_suite_answer_as_influxdb_does() {
             }
         }
     }
-    println!("{passed} passed, {failed} failed, {skipped} not of this test");
+    println!("{passed} passed, {failed} failed, {skipped} skipped");
     assert_eq!(failed, 0);
 }

@@ -1,4 +1,5 @@
-//! What holds a running query within its bounds: cancellation, memory, points. One per query, on one core.
+//! Cancellation, memory limits and point limits for a running query. Each query has one [`Control`], local to
+//! its core.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -9,17 +10,17 @@ use tidemark_engine::pace::Pace;
 
 use super::error::{QueryError, Result};
 
-/// What a query may take of the server; 0 is no limit.
+/// Per-query resource limits. Zero means unlimited.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     pub buckets_max: u64,
     pub series_max: u64,
     pub points_max: u64,
-    /// Memory of one query on one core, bytes.
+    /// Memory limit per query and core, in bytes.
     pub budget_bytes: u64,
 }
 
-/// Bytes a filled window takes on its way to the response: time, value and presence, twice while columns are joined.
+/// Bytes per filled window: timestamp, value and presence bit, doubled while columns are joined.
 pub(super) const FILLED_BYTES: u64 = 32;
 
 impl Limits {
@@ -36,7 +37,7 @@ impl Default for Limits {
     }
 }
 
-/// Shared by the stages of a query and whoever may end it. Checked between chunks.
+/// A handle shared by the stages of a query and any task that may cancel it. Stages check it between chunks.
 #[derive(Debug, Clone)]
 pub struct Control {
     inner: Rc<Inner>,
@@ -49,16 +50,16 @@ struct Inner {
     points: Cell<u64>,
     held: Cell<u64>,
     peak: Cell<u64>,
-    /// The most memory its scans held, those of all cores together.
+    /// Peak memory of the query's scans, summed over all cores.
     scans_peak: Cell<u64>,
     pace: Pace,
-    /// Woken by an end: who waits for data learns of it at once.
+    /// Woken on cancellation, so that a task waiting for data stops immediately.
     waiting: RefCell<Option<Waker>>,
-    /// Who lets go of what the query holds, in steps.
+    /// The number of live [`CleanupGuard`]s.
     leaving: Cell<usize>,
 }
 
-/// While it lives, something lets go of what the query holds; see [`Control::leaving`].
+/// Indicates that the query's resources are being released incrementally; see [`Control::begin_cleanup`].
 pub struct Leaving(Control);
 
 impl Drop for Leaving {
@@ -68,7 +69,7 @@ impl Drop for Leaving {
     }
 }
 
-/// Why a query was ended from outside.
+/// The reason that a query was canceled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
     Killed,
@@ -98,7 +99,7 @@ impl Control {
         self.inner.limits
     }
 
-    /// Ends the query at its next step; the first reason stays.
+    /// Cancels the query at its next check. Only the first reason is recorded.
     pub fn end(&self, reason: End) {
         if self.inner.ended.get().is_none() {
             self.inner.ended.set(Some(reason));
@@ -109,9 +110,11 @@ impl Control {
         }
     }
 
-    /// Waits for the end from outside; its error. Of one task: only the last one that asked is woken. Whoever drops the
-    /// work then would drop all it holds at once, so while something lets go of that in steps this does not answer; the
-    /// work's own error follows.
+    /// Waits until the query is canceled and returns the corresponding error. Only the task that polled last
+    /// is woken.
+    ///
+    /// Stays pending while a [`CleanupGuard`] is alive, because the caller would otherwise drop all of the
+    /// query's resources at once. The query itself returns the error after the cleanup.
     pub async fn ended(&self) -> QueryError {
         poll_fn(|cx| match self.check() {
             Err(error) if self.inner.leaving.get() == 0 => Poll::Ready(error),
@@ -123,7 +126,7 @@ impl Control {
         .await
     }
 
-    /// What the query holds is let go of, in steps, until the result is dropped.
+    /// Marks an incremental cleanup as in progress until the returned guard is dropped.
     pub fn leaving(&self) -> Leaving {
         self.inner.leaving.set(self.inner.leaving.get() + 1);
         Leaving(self.clone())
@@ -133,7 +136,7 @@ impl Control {
         self.inner.ended.get().is_some()
     }
 
-    /// Fails when the query was ended.
+    /// Fails if the query was canceled.
     pub fn check(&self) -> Result<()> {
         match self.inner.ended.get() {
             None => Ok(()),
@@ -144,7 +147,7 @@ impl Control {
         }
     }
 
-    /// Counts points read.
+    /// Adds to the number of points read. Fails if the total exceeds the limit.
     pub fn read(&self, points: u64) -> Result<()> {
         let total = self.inner.points.get() + points;
         self.inner.points.set(total);
@@ -152,7 +155,8 @@ impl Control {
         if max > 0 && total > max { Err(QueryError::PointsMax { wanted: total, max }) } else { Ok(()) }
     }
 
-    /// Notes that the query holds `bytes` more (or fewer) than before.
+    /// Adjusts the query's memory use by `bytes`, which may be negative. Fails if the total exceeds the
+    /// budget.
     pub fn hold(&self, bytes: i64) -> Result<()> {
         let held = self.inner.held.get().saturating_add_signed(bytes);
         self.inner.held.set(held);
@@ -161,7 +165,7 @@ impl Control {
         if max > 0 && held > max { Err(QueryError::Memory { wanted: held, max }) } else { Ok(()) }
     }
 
-    /// What was read and held is of no use: the query begins once more.
+    /// Resets the point and memory counters before the query is retried.
     pub fn begin_anew(&self) {
         self.inner.points.set(0);
         self.inner.held.set(0);
@@ -171,24 +175,26 @@ impl Control {
         self.inner.points.get()
     }
 
-    /// Notes what a scan held at most on all cores. Scans of one query may run at once: their sum is an upper bound.
+    /// Records a scan's peak memory across all cores. Scans may run concurrently, so their peaks are summed
+    /// as an upper bound.
     pub fn scanned(&self, peak_bytes: u64) {
         self.inner.scans_peak.set(self.inner.scans_peak.get() + peak_bytes);
     }
 
-    /// The most memory the query held at once, its scans on all cores included, bytes.
+    /// Returns the query's peak memory in bytes, including its scans on all cores.
     pub fn peak_bytes(&self) -> u64 {
         self.inner.peak.get() + self.inner.scans_peak.get()
     }
 
-    /// Between two steps that take longer the longer the statement is: gives way where the turn is over.
+    /// Yields if the time slice has expired, then checks for cancellation. Call it between steps whose cost
+    /// grows with the size of the statement.
     pub async fn between_steps(&self) -> Result<()> {
         self.inner.pace.spent_at_least(0).await;
         self.check()
     }
 
-    /// Counts about `nanoseconds` of work done in one go, gives way to others when it is time to, and fails when the
-    /// query was ended meanwhile. Every loop over rows passes here.
+    /// Charges about `nanoseconds` of work to the yield budget and yields if it is exhausted. Fails if the
+    /// query was canceled. Every loop over rows must call this.
     pub async fn spent(&self, nanoseconds: u64) -> Result<()> {
         self.inner.pace.spent(nanoseconds).await;
         self.check()
@@ -274,7 +280,7 @@ mod tests {
         assert_eq!((bounded.hold(-51), bounded.hold(20)), (Ok(()), Ok(())));
         bounded.scanned(7);
         bounded.scanned(8);
-        assert_eq!(bounded.peak_bytes(), 101 + 15, "the most at once, and the scans");
+        assert_eq!(bounded.peak_bytes(), 101 + 15, "the query's peak plus the scans' peaks");
         let unbounded = control(0, 0);
         assert_eq!((unbounded.read(u64::MAX / 2), unbounded.hold(i64::MAX)), (Ok(()), Ok(())));
     }

@@ -1,4 +1,4 @@
-//! What may go wrong with a query, in the words clients know.
+//! Query errors. Messages match InfluxDB's where it has an equivalent.
 
 use std::fmt;
 
@@ -8,30 +8,30 @@ use crate::influxql::shortened;
 
 pub type Result<T, E = QueryError> = std::result::Result<T, E>;
 
-/// Ends a statement; its `Display` is the text of the statement's `error`.
+/// An error that fails a statement. Its `Display` output becomes the `error` field of the result.
 #[derive(Debug, Clone, PartialEq)]
 pub enum QueryError {
-    /// The statement is wrong, or names what is not there. The text is InfluxDB's.
+    /// The statement is invalid or refers to something that does not exist. The text is InfluxDB's.
     Statement(String),
     /// A function does not accept the type of its argument. The text is InfluxDB's.
     UnsupportedType(String),
-    /// `max-select-series`.
+    /// `max-select-series` was exceeded.
     SeriesMax { wanted: u64, max: u64 },
-    /// `max-select-buckets`.
+    /// `max-select-buckets` was exceeded.
     BucketsMax { wanted: u64, max: u64 },
-    /// `max-select-point`.
+    /// `max-select-point` was exceeded.
     PointsMax { wanted: u64, max: u64 },
-    /// The query wanted more memory than one query may have.
+    /// The per-query memory limit was exceeded.
     Memory { wanted: u64, max: u64 },
-    /// `KILL QUERY`.
+    /// Canceled by `KILL QUERY`.
     Killed,
-    /// `query-timeout`.
+    /// `query-timeout` expired.
     Timeout,
-    /// The client went away.
+    /// The client disconnected.
     Aborted,
-    /// The server is closing.
+    /// The server is shutting down.
     Shutdown,
-    /// A core could not answer.
+    /// The storage engine failed.
     Engine(EngineError),
 }
 
@@ -40,12 +40,12 @@ impl QueryError {
         Self::Statement(shortened(text.into()))
     }
 
-    /// Neither the statement nor its request names a database.
+    /// Returns the error for a statement that needs a database when none was specified.
     pub fn database_required() -> Self {
         Self::statement("database name required")
     }
 
-    /// Whether it names a database, a policy or a user that is not known here.
+    /// Returns whether the error reports a database, retention policy or user that is unknown to this node.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Statement(text) if text.contains(" not found"))
     }
@@ -61,12 +61,12 @@ impl fmt::Display for QueryError {
             Self::BucketsMax { wanted, max } => {
                 write!(f, "max-select-buckets limit exceeded: ({wanted}/{max})")
             }
-            // The missing letter is part of the text clients know.
+            // The misspelling matches InfluxDB's message.
             Self::PointsMax { wanted, max } => write!(f, "max-select-point limit exceeed: ({wanted}/{max})"),
             Self::Memory { wanted, max } => write!(
                 f,
-                "query needs {wanted} bytes of memory, {max} are allowed: narrow the time range, select fewer \
-                 series, or group by a longer interval"
+                "query needs {wanted} bytes of memory, {max} are allowed: narrow the time range, select \
+                 fewer series, or group by a longer interval"
             ),
             Self::Killed => f.write_str("query interrupted"),
             Self::Timeout => f.write_str("query-timeout limit exceeded"),

@@ -1,4 +1,5 @@
-//! EXPLAIN: what a SELECT would read; ANALYZE runs it too; ESTIMATE tells what it would cost before anything runs.
+//! EXPLAIN describes what a SELECT would read. EXPLAIN ANALYZE also runs it, and EXPLAIN ESTIMATE predicts
+//! its cost without running it.
 
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::pace::Pace;
@@ -17,10 +18,10 @@ use super::select::{Context, prepare};
 use super::source::DataSource;
 use super::source::catalogs::merge_catalogs;
 
-/// Bytes of blocks a core reads and folds in a second, cautiously: what the estimate of time is made of.
+/// A conservative rate at which one core reads and aggregates blocks. Used to estimate the run time.
 const BYTES_PER_SECOND: u64 = 400 << 20;
 
-/// Answers an EXPLAIN statement. `clock` gives ns for the times of ANALYZE.
+/// Executes an EXPLAIN statement. `clock` returns the time in nanoseconds, for the timings of ANALYZE.
 pub async fn explain<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &ExplainStatement,
@@ -80,7 +81,7 @@ fn duration(nanoseconds: i64) -> String {
     crate::influxql::duration::format_duration_go(nanoseconds)
 }
 
-/// Of subqueries the innermost is shown: it is what reads.
+/// Formats the plan. With subqueries, describes the innermost one, because it reads the data.
 fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCost) -> Vec<String> {
     if let [PlannedSource::Subquery(read), ..] = plan.sources.as_slice()
         && let Some(Source::Subquery(inner)) =
@@ -119,7 +120,7 @@ fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCos
     lines
 }
 
-/// A call with the types of what it reads.
+/// Formats a call with the types of its arguments.
 fn typed(call: &Expr, plan: &Plan) -> String {
     let mut call = call.clone();
     call.walk_mut(&mut |part| {
@@ -216,7 +217,7 @@ mod tests {
 
     const LINES: &str = "m,h=a v=1,s=\"x\" 10\nm,h=a v=2 20\nm,h=b v=3,i=7i 30\nn,h=b v=4 10";
 
-    /// The title of the answer and its lines. Every look at the clock finds it a microsecond later than twice as late.
+    /// Returns the title and lines of the result. The fake clock returns 0, 1, 3, 7, … microseconds.
     fn told(statement: &str) -> (String, Vec<String>) {
         let mut source = MemorySource::default();
         source.create_database("db");
@@ -226,7 +227,7 @@ mod tests {
         let context = Context { now: 1_000, control: Control::new(Limits::default()) };
         let (time, mut sink) = (Counter::new(0), Collected::default());
         let clock = || time.replace(2 * time.get() + 1_000);
-        block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("an answer");
+        block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("EXPLAIN succeeds");
         let [series] = sink.series.as_slice() else { panic!("one series") };
         let [Cells::Mixed(cells)] = series.values.as_slice() else { panic!("one column") };
         let line = |cell: &Cell| match cell {

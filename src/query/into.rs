@@ -1,4 +1,4 @@
-//! SELECT … INTO: rows become points of the target. The write itself is the caller's, through [`PointWriter`].
+//! `SELECT … INTO`: converts result rows to points and passes them to the caller's [`PointWriter`].
 
 use std::ops::Range;
 
@@ -14,24 +14,24 @@ use super::rows;
 use super::select::{Context, prepare};
 use super::source::{DataSource, Place};
 
-/// Rows of one series to be written: a point per row, of the columns that have a value in it.
+/// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
 #[derive(Debug)]
 pub struct PointRows<'a> {
     pub place: &'a Place,
     pub measurement: &'a [u8],
     pub tags: &'a [(Vec<u8>, Vec<u8>)],
     pub times: &'a [i64],
-    /// One per column.
+    /// The field name of each column.
     pub fields: &'a [Vec<u8>],
     pub columns: &'a [Column],
 }
 
-/// Writes points; durable when it answers.
+/// Writes points, which are durable when `write` returns.
 pub trait PointWriter {
     async fn write(&mut self, rows: PointRows<'_>) -> Result<()>;
 }
 
-/// Rows that follow each other with the same tags; without tags that is all of them.
+/// Splits `0..rows` into runs with equal tag values. Without tags there is a single run.
 fn runs(tags: &[Column], rows: usize) -> Vec<Range<usize>> {
     let mut starts = vec![0];
     if !tags.is_empty() {
@@ -41,7 +41,7 @@ fn runs(tags: &[Column], rows: usize) -> Vec<Range<usize>> {
     starts.into_iter().zip(ends).map(|(start, end)| start..end).collect()
 }
 
-/// Runs a SELECT with INTO; the answer is the number of points written.
+/// Executes a `SELECT … INTO` and sends the number of points written to `sink`.
 pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
@@ -69,7 +69,7 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
             .zip(&batch.series.tags)
             .map(|(name, value)| (name.clone().into_bytes(), value.clone()))
             .collect();
-        // Rows without any value are no points.
+        // Rows in which every column is null are not written.
         written += (0..batch.times.len())
             .filter(|row| batch.columns.iter().any(|column| column.is_present(*row)))
             .count() as i64;
@@ -104,7 +104,7 @@ mod tests {
     use crate::query::source::memory::MemorySource;
     use crate::query::{Control, Limits};
 
-    /// Keeps points as texts.
+    /// Records the written points as strings.
     #[derive(Default)]
     struct Kept(Vec<String>);
 
@@ -149,11 +149,12 @@ mod tests {
             ),
         ] {
             let Statement::Select(select) = resolved(&format!("SELECT {query}")) else {
-                panic!("no SELECT: {query}");
+                panic!("not a SELECT: {query}");
             };
             let context = Context { control: Control::new(Limits::default()), now: 100 };
             let (mut kept, mut answer) = (Kept::default(), Collected::default());
-            block_on(select_into(&source, &select, &context, &mut kept, &mut answer)).expect("an answer");
+            block_on(select_into(&source, &select, &context, &mut kept, &mut answer))
+                .expect("the query succeeds");
             let shown = kept.0.join("|").replace("Float(", "").replace(".0)", "");
             assert_eq!(shown, expected, "{query}");
         }

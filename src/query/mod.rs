@@ -1,12 +1,14 @@
-//! THE READ PATH in one screen.
+//! The read path.
 //!
-//! 1. [`plan`]: semantic checks of the statement, its time range and [`window`]s; sources, wildcards and types, looked up in
-//!    the catalogues of [`source`]; what the cores read or fold, which calls run here, how columns are made;
-//! 2. [`exec`]: all sources, each a scan of all cores, merged; calls with their [`functions`]; limits; subqueries;
-//! 3. [`result`]: pieces for a sink that encodes them.
+//! 1. [`plan`] validates the statement and computes its time range and [`window`]s. It resolves sources,
+//!    wildcards and types against the schema from [`source`], and decides which work is pushed down to the
+//!    cores.
+//! 2. [`exec`] scans each source on all cores, merges the rows, and evaluates [`functions`], limits and
+//!    subqueries.
+//! 3. [`result`] passes chunks of the result to a sink that encodes them.
 //!
-//! [`select`] joins the three. [`control`] keeps a query within its bounds. [`show`] answers what exists, with conditions
-//! made [`tag_filter`]s.
+//! [`select`] drives these steps, and [`control`] enforces limits and cancellation. [`show`] runs schema
+//! queries, whose conditions become [`tag_filter`]s.
 
 pub mod control;
 pub mod error;

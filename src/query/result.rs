@@ -1,8 +1,7 @@
-//! The common result of all statements: series with typed columns, handed over in bounded pieces.
+//! The result type of all statements: series with typed columns, delivered in bounded chunks.
 //!
-//! A statement's execution pushes pieces into a [`ResultSink`] and ends with `Result<()>`; an error ends the
-//! statement. Successive pieces with the same name and tags are one series. A sink that waits (because its client
-//! is slow) stops the scan behind it.
+//! A statement pushes chunks into a [`ResultSink`] and stops at the first error. Consecutive chunks with the
+//! same name and tags form one series. A sink that waits for a slow client applies backpressure to the scan.
 
 use std::rc::Rc;
 
@@ -12,18 +11,18 @@ use super::error::Result;
 use super::rows;
 use crate::time_zone::Zone;
 
-/// One value of a row whose column has no single type, such as those of SHOW statements.
+/// A dynamically typed value, used in columns such as those of SHOW statements.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cell {
     Null,
-    /// Nanoseconds since 1970; encoded as the client asked for.
+    /// Nanoseconds since the Unix epoch, encoded in the format that the client requested.
     Time(i64),
     Float(f64),
     Integer(i64),
     Unsigned(u64),
     Boolean(bool),
     String(Vec<u8>),
-    /// An array of strings, as SHOW SUBSCRIPTIONS has it.
+    /// An array of strings, used by SHOW SUBSCRIPTIONS.
     List(Vec<Vec<u8>>),
 }
 
@@ -33,7 +32,7 @@ impl Cell {
     }
 }
 
-/// The values of one column of a piece.
+/// The values of one column of a chunk.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cells {
     Times(Vec<i64>),
@@ -54,7 +53,7 @@ impl Cells {
         self.len() == 0
     }
 
-    /// A copy of one value. For tests and slow paths.
+    /// Returns a copy of one value. Intended for tests and slow paths.
     pub fn get(&self, at: usize) -> Cell {
         match self {
             Self::Times(times) => Cell::Time(times[at]),
@@ -71,35 +70,35 @@ impl Cells {
     }
 }
 
-/// How a chunked answer is cut into documents.
+/// How a chunked response is split into documents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Cut {
-    /// At each series, and at so many rows.
+    /// Split at each series and after `chunk_size` rows.
     #[default]
     Rows,
-    /// At each series; nothing says that more follows.
+    /// Split at each series, without marking the result as partial.
     Series,
     Never,
 }
 
-/// A piece of one series of a statement's answer: all columns have the same number of rows.
+/// A chunk of one result series. All columns have the same number of rows.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Series {
-    /// Empty: the series has no name.
+    /// Empty if the series has no name.
     pub name: Vec<u8>,
-    /// Sorted by key; empty: the series has no tags.
+    /// Sorted by key.
     pub tags: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Shared by all pieces of an answer.
+    /// Column names, shared by all chunks of a result.
     pub columns: Rc<[Vec<u8>]>,
     /// One per column.
     pub values: Vec<Cells>,
-    /// The zone whose clock times are shown in; `None` is UTC.
+    /// The time zone in which timestamps are formatted. `None` means UTC.
     pub zone: Option<Zone>,
     pub cut: Cut,
 }
 
 impl Series {
-    /// A series from rows, as statements about what there is make them: chunked answers do not cut these.
+    /// Builds a series from rows, as SHOW statements do. Chunked responses never split it.
     pub fn from_rows(name: &[u8], columns: &[&str], rows: Vec<Vec<Cell>>) -> Self {
         let mut values: Vec<Vec<Cell>> = columns.iter().map(|_| Vec::with_capacity(rows.len())).collect();
         for row in rows {
@@ -122,7 +121,7 @@ impl Series {
         self.values.first().map_or(0, Cells::len)
     }
 
-    /// The first rows of it.
+    /// Returns a copy of the first `rows` rows.
     pub fn first_rows(&self, rows: usize) -> Self {
         let first = |cells: &Cells| match cells {
             Cells::Times(times) => Cells::Times(times[..rows].to_vec()),
@@ -132,22 +131,22 @@ impl Series {
         Self { values: self.values.iter().map(first).collect(), ..self.clone() }
     }
 
-    /// Whether `other` continues this series.
+    /// Returns whether `other` has the same name and tags.
     pub fn is_same_series(&self, other: &Self) -> bool {
         self.name == other.name && self.tags == other.tags
     }
 }
 
-/// Where a statement's pieces go.
+/// Receives the results of a statement.
 pub trait ResultSink {
-    /// Takes a piece; waits while there is no room.
+    /// Accepts a chunk, waiting until there is capacity for it.
     async fn series(&mut self, series: Series) -> Result<()>;
 
-    /// Takes a message to the user, such as the deprecation warnings of InfluxDB.
+    /// Accepts a message for the user, such as one of InfluxDB's deprecation warnings.
     async fn message(&mut self, level: &str, text: &str) -> Result<()>;
 }
 
-/// Lets go of everything: nobody looks at the answer.
+/// A sink that discards all results.
 #[derive(Debug)]
 pub struct Unseen;
 
@@ -161,7 +160,7 @@ impl ResultSink for Unseen {
     }
 }
 
-/// Gathers everything, for statements used inside the server and for tests.
+/// A sink that collects all results in memory, for internal statements and tests.
 #[derive(Debug, Default)]
 pub struct Collected {
     pub series: Vec<Series>,

@@ -1,11 +1,11 @@
-//! Rows between the stages of a query: typed columns under one series' name and tags.
+//! Columnar row batches that are passed between query stages.
 
 use std::ops::Range;
 use std::rc::Rc;
 
 use tidemark_engine::model::{Bitmap, Column, ColumnData, FieldType};
 
-/// A series of an intermediate or final answer. Shared by all its batches.
+/// Identifies a series of an intermediate or final result. Shared by all its batches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SeriesId {
     pub name: Vec<u8>,
@@ -13,7 +13,7 @@ pub struct SeriesId {
     pub tags: Vec<Vec<u8>>,
 }
 
-/// Some rows of one series, in order of time.
+/// Rows of one series, ordered by time.
 #[derive(Debug, Clone)]
 pub struct RowBatch {
     pub series: Rc<SeriesId>,
@@ -22,12 +22,12 @@ pub struct RowBatch {
 }
 
 impl RowBatch {
-    /// Bytes held, for the query's budget.
+    /// Returns the size in bytes, for memory accounting.
     pub fn bytes(&self) -> u64 {
         self.times.len() as u64 * 8 + self.columns.iter().map(column_bytes).sum::<u64>()
     }
 
-    /// Keeps some rows.
+    /// Retains only the given range of rows.
     pub fn slice(&mut self, rows: Range<usize>) {
         if rows == (0..self.times.len()) {
             return;
@@ -39,7 +39,7 @@ impl RowBatch {
     }
 }
 
-/// Bytes a column holds.
+/// Returns the size of a column in bytes.
 pub fn column_bytes(column: &Column) -> u64 {
     let data = match &column.data {
         ColumnData::Float(values) => values.len() * 8,
@@ -51,14 +51,14 @@ pub fn column_bytes(column: &Column) -> u64 {
     data as u64 + column.present.as_ref().map_or(0, |bits| bits.words.len() as u64 * 8)
 }
 
-/// A copy of some rows of a column.
+/// Copies a range of rows.
 pub fn slice(column: &Column, rows: Range<usize>) -> Column {
     let mut out = Column::empty(column.field_type());
     append(&mut out, column, rows);
     out
 }
 
-/// Adds rows of a column of the same type; a column of another type adds absent values.
+/// Appends a range of rows from another column, or nulls if the types differ.
 pub fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
     let held = to.len();
     let added = rows.len();
@@ -95,7 +95,7 @@ pub fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
     }
 }
 
-/// The text in a row of a column.
+/// Returns the string in `row`, or `None` if the value is null or not a string.
 pub fn text(column: &Column, row: usize) -> Option<&[u8]> {
     match &column.data {
         ColumnData::String(values) if column.is_present(row) => Some(values.get(row)),
@@ -103,22 +103,22 @@ pub fn text(column: &Column, row: usize) -> Option<&[u8]> {
     }
 }
 
-/// Adds one absent value.
+/// Appends a null.
 pub fn push_absent(to: &mut Column) {
     to.push(None);
 }
 
-/// Keeps rows by position, in the given order.
+/// Copies the rows at the given indexes, in that order.
 pub fn take(column: &Column, rows: &[usize]) -> Column {
     tidemark_engine::scan::filter::take_rows(column, rows)
 }
 
-/// An all-absent column of some type.
+/// Returns a column of nulls. The type defaults to float.
 pub fn absent(field_type: Option<FieldType>, rows: usize) -> Column {
     Column::absent(field_type.unwrap_or(FieldType::Float), rows)
 }
 
-/// Orders two slots of columns of one type; absent ones come out equal to everything, as InfluxDB has it.
+/// Compares two values of the same type. As in InfluxDB, null compares equal to everything.
 pub fn compare(a: &Column, at_a: usize, b: &Column, at_b: usize) -> std::cmp::Ordering {
     use std::cmp::Ordering::Equal;
     if !a.is_present(at_a) || !b.is_present(at_b) {

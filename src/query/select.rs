@@ -1,4 +1,4 @@
-//! SELECT from statement to pieces of the answer.
+//! Plans and executes a SELECT, and streams its result to a sink.
 
 use std::rc::Rc;
 
@@ -18,18 +18,18 @@ use super::result::{Cell, Cells, Cut, ResultSink, Series};
 use super::rows::RowBatch;
 use super::source::DataSource;
 
-/// Nanoseconds, about, that a sink takes for a cell.
+/// Estimated cost of encoding one cell, in nanoseconds.
 const ENCODED_CELL_NS: u64 = 15;
 
-/// What a statement runs with.
+/// The execution context of a statement.
 #[derive(Debug, Clone)]
 pub struct Context {
-    /// ns since 1970; the same for all of a statement.
+    /// The value of `now()` for the whole statement, in nanoseconds since the Unix epoch.
     pub now: i64,
     pub control: Control,
 }
 
-/// Checks, resolves and plans; the name of the time column comes along.
+/// Validates, resolves and plans a statement. Returns the plan and the name of the time column.
 pub async fn prepare<D: DataSource>(
     source: &D,
     statement: &SelectStatement,
@@ -76,7 +76,7 @@ fn check_buckets(plan: &Plan, start: i64, end: i64, every: i64, limits: &Limits)
     Ok(())
 }
 
-/// Runs a SELECT without INTO. It begins with what was last known of its measurements, and anew if that has changed.
+/// Executes a SELECT without INTO. Starts with the cached schema, and retries once if that was stale.
 pub async fn select<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
@@ -91,7 +91,7 @@ pub async fn select<D: DataSource, S: ResultSink>(
     Ok(())
 }
 
-/// `false`: it was planned with what is no longer so, and nobody has seen anything of it.
+/// Returns `false`, without sending anything to `sink`, if the plan was based on a stale schema.
 async fn run<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
@@ -142,7 +142,8 @@ fn piece(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
     }
 }
 
-/// A fill with a number stands in every cell without a value: also in one of a text column, where it is no text.
+/// Converts a column to cells. A numeric fill also replaces the nulls in string and boolean columns, which
+/// then have mixed types.
 fn shown(column: Column, output: &Output, fill: Fill) -> Cells {
     let number = match fill {
         Fill::Integer(number) => Cell::Integer(number),

@@ -1,4 +1,5 @@
-//! SELECTs against [`super::source::memory`], with answers recorded from influxd 1.6.7 where its rules are hard to guess.
+//! Tests SELECT against [`super::source::memory`]. Where InfluxDB's behavior is not obvious, the expected
+//! results were recorded from influxd 1.6.7.
 
 use std::pin::{Pin, pin};
 
@@ -29,10 +30,10 @@ fn source(default: &str, other: &str) -> MemorySource {
 fn ask(source: &MemorySource, query: &str) -> String {
     let entry = json!({"params": {"db": ["db"], "epoch": ["s"]}});
     let statements = parse_query(query, &Default::default()).expect("parses").statements;
-    answer(source, &statements, &entry).expect("an answer").trim().to_owned()
+    answer(source, &statements, &entry).expect("a SELECT without INTO").trim().to_owned()
 }
 
-/// The values of the only series.
+/// Returns the JSON `values` of the result's only series, without the closing brackets.
 fn values(source: &MemorySource, query: &str) -> String {
     let text = ask(source, query);
     let values = text.split_once("\"values\":").map_or(text.as_str(), |(_, values)| values);
@@ -41,7 +42,8 @@ fn values(source: &MemorySource, query: &str) -> String {
 
 #[test]
 fn windows_without_a_percentile_end_the_answer_when_there_are_too_many_in_a_row() {
-    // Per series, the windows: with a percentile, without one, without points. What is shown, `-` for null.
+    // Each word is a series and each letter a window: V has a percentile, E has too few points for one, and N
+    // has no points. In the expected output, `-` marks a null.
     for (series, rest, shown) in [
         ("VEV", "fill(none)", "s0:0,2"),
         ("VEEV", "fill(none)", "s0:0"),
@@ -68,7 +70,8 @@ fn windows_without_a_percentile_end_the_answer_when_there_are_too_many_in_a_row(
         let text = ask(
             &source(&lines, ""),
             &format!(
-                "SELECT percentile(v, 10) FROM m WHERE time >= 0s AND time < {end}s GROUP BY time(100s), t {rest}"
+                "SELECT percentile(v, 10) FROM m WHERE time >= 0s AND time < {end}s \
+                 GROUP BY time(100s), t {rest}"
             ),
         );
         let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -141,10 +144,11 @@ fn a_name_that_is_a_field_elsewhere_in_the_database_is_no_tag() {
     assert_eq!(values(&source, "SELECT v FROM other.n WHERE nothing = ''"), "[[10,6");
 }
 
-/// Four series that share their times, two of which share a tag.
+/// Returns four series with overlapping timestamps, two for each value of the tag `r`.
 fn shared_times() -> MemorySource {
     source(
-        "t,h=a,r=x v=1,w=5,s=\"a\" 10\nt,h=b,r=x v=2,s=\"c\" 10\nt,h=c,r=y v=3,w=7,s=\"b\" 10\nt,h=d,r=y v=9,w=8,s=\"d\" 10\n\
+        "t,h=a,r=x v=1,w=5,s=\"a\" 10\nt,h=b,r=x v=2,s=\"c\" 10\n\
+         t,h=c,r=y v=3,w=7,s=\"b\" 10\nt,h=d,r=y v=9,w=8,s=\"d\" 10\n\
          t,h=a,r=x v=4 20\nt,h=b,r=x v=8,w=1 20\nt,h=c,r=y v=5,w=2 20\nt,h=d,r=y v=7 20\n\
          t,h=b,r=x v=6,w=3,s=\"e\" 30\nt,h=c,r=y v=2,w=9,s=\"f\" 30\nt,h=d,r=y v=1,w=4,s=\"b\" 30",
         "",
@@ -157,11 +161,13 @@ fn every_call_meets_equal_times_in_the_order_of_its_own_fields_rows() {
     for (query, expected) in [
         (
             "SELECT difference(v), cumulative_sum(w) FROM t",
-            "[[10,null,5],[10,null,13],[10,null,20],[20,7,21],[20,null,23],[30,-6,26],[30,null,35],[30,null,39",
+            "[[10,null,5],[10,null,13],[10,null,20],[20,7,21],[20,null,23],[30,-6,26],\
+             [30,null,35],[30,null,39",
         ),
         (
             "SELECT difference(v), cumulative_sum(w) FROM t ORDER BY time DESC",
-            "[[30,null,4],[30,null,13],[30,null,16],[20,4,18],[20,null,19],[10,-4,26],[10,null,34],[10,null,39",
+            "[[30,null,4],[30,null,13],[30,null,16],[20,4,18],[20,null,19],[10,-4,26],\
+             [10,null,34],[10,null,39",
         ),
         ("SELECT mode(v) FROM t", "[[0,2"),
         ("SELECT top(v, 2), w FROM t", "[[10,9,8],[20,8,1"),
@@ -259,18 +265,19 @@ fn windows_without_a_percentile_put_off_its_column_beside_other_calls() {
     let rest = "FROM m WHERE time >= 0s AND time < 80s GROUP BY time(10s)";
     assert_eq!(
         values(&source, &format!("SELECT last(w), percentile(v, 10) {rest}")),
-        "[[0,1,null],[10,1,null],[20,1,null],[30,1,null],[0,null,null],[10,null,null],[20,null,null],[30,null,null],\
+        "[[0,1,null],[10,1,null],[20,1,null],[30,1,null],\
+         [0,null,null],[10,null,null],[20,null,null],[30,null,null],\
          [40,1,null],[50,1,null],[60,1,null],[70,1,0"
     );
 }
 
-/// Tags, times and values of the only value column, of every piece; and how many points were read.
+/// Returns the tags, timestamps and first value column of each chunk, and the number of points read.
 fn pieces(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<String>)>, u64) {
     let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let control = Control::new(Limits::default());
     let context = Context { now: 0, control: control.clone() };
     let mut collected = Collected::default();
-    block_on(select(source, &statement, &context, &mut collected)).expect("an answer");
+    block_on(select(source, &statement, &context, &mut collected)).expect("the query succeeds");
     let piece = |series: Series| {
         let [Cells::Times(times), values, ..] = series.values.as_slice() else { panic!("times come first") };
         let shown = (0..times.len()).map(|row| match values.get(row) {
@@ -292,7 +299,7 @@ fn pieces(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<Str
 fn a_long_answer_comes_in_pieces_that_have_all_its_rows_in_order() {
     let source = source("m v=1 0\nm v=2 2047\nm v=3 2048\nm v=4 8191\nm v=5 8192\nm v=6 19999", "");
     let rest = "FROM m WHERE time >= 0s AND time < 20000s GROUP BY time(1s) fill(0)";
-    // One column in pieces of so many rows; more columns in shorter ones.
+    // Chunks have fewer rows when there are more columns.
     for (calls, lengths) in [(1, vec![8_192, 8_192, 3_616]), (31, [vec![2_048; 9], vec![1_568]].concat())] {
         let calls = vec!["sum(v)"; calls].join(", ");
         let (pieces, _) = pieces(&source, &format!("SELECT {calls} {rest}"));
@@ -364,13 +371,13 @@ fn the_inner_series_of_each_outer_one_are_gathered_apart() {
             pieces(&source, &format!("SELECT sum(x) FROM (SELECT max(v) AS x FROM t GROUP BY h, r) {rest}"));
         pieces.into_iter().map(|(tags, _, values)| format!("{tags}={}", values.join(" "))).collect::<Vec<_>>()
     };
-    // The greatest of a, b, c, d are 4, 8, 5, 9; the first two share a tag, and the others.
+    // The maximums of a, b, c and d are 4, 8, 5 and 9. a and b have `r=x`; c and d have `r=y`.
     assert_eq!(sums(""), ["=26"]);
     assert_eq!(sums("GROUP BY r"), ["x=12", "y=14"]);
     assert_eq!(sums("GROUP BY h"), ["a=4", "b=8", "c=5", "d=9"]);
 }
 
-/// Whether a statement is planned without giving way.
+/// Returns whether a statement is planned without yielding.
 fn is_planned_at_once(source: &MemorySource, query: &str) -> bool {
     let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
     let context = Context { now: 0, control: Control::new(Limits::default()) };
@@ -392,12 +399,12 @@ fn planning_gives_way_where_a_wildcard_stands_for_thousands_of_fields() {
     }
 }
 
-/// Polls until there is a result: how often, and the result.
+/// Polls a future to completion and returns the number of polls and its output.
 fn polled<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> (usize, T) {
     (1..).find_map(|polls| Some((polls, block_on(poll_once(future.as_mut()))?))).expect("a result")
 }
 
-/// Each open source may hold a thousand rows and buffers of other cores.
+/// Each open source may hold a thousand rows and buffers that belong to other cores.
 #[test]
 fn a_query_of_many_sources_that_fails_or_is_ended_while_it_waits_lets_go_of_them_in_steps() {
     let source = source("m v=1 10", "");
@@ -407,13 +414,13 @@ fn a_query_of_many_sources_that_fails_or_is_ended_while_it_waits_lets_go_of_them
         let control = Control::new(Limits::default());
         let context = Context { now: 0, control: control.clone() };
         source.chunks_left.set(None);
-        let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("it can be planned");
+        let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning succeeds");
         let mut stream = SelectStream::new(&plan, &source, control.clone(), 0);
         source.chunks_left.set(is_waiting.then_some(1_500));
         if !is_waiting {
             assert!(block_on(stream.next()).is_ok_and(|batch| batch.is_some()), "all are open");
         }
-        // As a statement is run: who waits for the end as well must leave it the time.
+        // Race against cancellation, as statement execution does. The race must not cut the cleanup short.
         let mut ending = pin!(or(stream.next(), async { Err(control.ended().await) }));
         if is_waiting {
             for _ in 0..10_000 {
@@ -518,7 +525,7 @@ fn of_a_selector_with_other_columns_only_rows_of_its_points_are_read() {
     }
 }
 
-/// What [`values`] returns for a result without series.
+/// The output of [`values`] for a result without series.
 const EMPTY: &str = "{\"results\":[{\"statement_id\":0";
 
 #[test]
@@ -651,7 +658,8 @@ fn limit_counts_each_measurement_of_a_subquery() {
 #[test]
 fn an_outer_limit_bounds_the_fill_of_a_subquery() {
     let source = source(
-        "m,h=a v=1,w=3 1000\nm,h=a v=4 1002\nm,h=a v=2,w=1 1003\nm,h=b v=9 1001\nm,h=b v=5,w=2 1008\nn,h=a v=6 1004",
+        "m,h=a v=1,w=3 1000\nm,h=a v=4 1002\nm,h=a v=2,w=1 1003\n\
+         m,h=b v=9 1001\nm,h=b v=5,w=2 1008\nn,h=a v=6 1004",
         "",
     );
     for outer in [

@@ -1,5 +1,4 @@
-//! Conditions about series alone, as SHOW and DELETE have them: a WHERE clause without its time range to a filter of
-//! tags.
+//! Converts the WHERE clause of a SHOW or DELETE statement, without its time range, to a tag filter.
 
 use tidemark_engine::scan::request::TagFilter;
 
@@ -7,8 +6,10 @@ use crate::influxql::ast::{Binary, BinaryOp, Expr, Regex};
 
 use super::error::{QueryError, Result};
 
-/// `is_field` says which names are fields: a comparison of a field tells nothing about a series and holds for all, as
-/// does one with anything but a text, a regex or another tag.
+/// Converts a condition to a tag filter. `is_field` identifies field names.
+///
+/// A comparison with a field matches every series. So does a comparison with anything other than a string, a
+/// regex or another tag.
 pub fn tag_filter(condition: &Expr, is_field: &dyn Fn(&str) -> bool) -> Result<TagFilter> {
     match condition {
         Expr::Paren(inner) => tag_filter(inner, is_field),
@@ -56,7 +57,7 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
     })
 }
 
-/// The condition that a tag matches a pattern, or does not.
+/// Returns a filter for series whose tag matches `regex`, or does not match it if `negated` is set.
 pub fn matching(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
     let Some(texts) = regex.texts() else {
         let pattern = regex.translated();
@@ -110,7 +111,7 @@ pub fn refuse_compared_names(condition: &Expr) -> Result<()> {
     }
 }
 
-/// The names a condition compares.
+/// Returns the sorted, distinct names that a condition refers to.
 pub fn names(condition: &Expr) -> Vec<&str> {
     let mut names = Vec::new();
     condition.walk(&mut |expr| {

@@ -1,4 +1,4 @@
-//! GROUP BY time windows, in a time zone when there is one.
+//! `GROUP BY time` windows, with optional time zone support.
 
 use std::ops::Range;
 
@@ -6,18 +6,18 @@ use tidemark_engine::model::Window;
 
 use crate::time_zone::Zone;
 
-/// The least and greatest time of a query, both inclusive.
+/// The earliest and latest timestamps of a query, both inclusive.
 pub const MIN_TIME: i64 = i64::MIN + 2;
 pub const MAX_TIME: i64 = i64::MAX - 1;
 
-/// `time(every, offset)` in ns, `every > 0`.
+/// `time(every, offset)` in nanoseconds. `every` is positive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interval {
     pub every: i64,
     pub offset: i64,
 }
 
-/// How times fall into windows. Without an interval there is one window: the range.
+/// Maps timestamps to windows. Without an interval, the whole range is one window.
 #[derive(Debug, Clone, Copy)]
 pub struct Windows {
     pub interval: Option<Interval>,
@@ -29,7 +29,7 @@ pub struct Windows {
 }
 
 impl Windows {
-    /// `[start, end)` of the window that holds `time`.
+    /// Returns the bounds `[start, end)` of the window that contains `time`.
     pub fn bounds(&self, time: i64) -> (i64, i64) {
         let Some(Interval { every, offset }) = self.interval else {
             return (self.start, self.end.saturating_add(1));
@@ -51,17 +51,18 @@ impl Windows {
         (start, end)
     }
 
-    /// The start of the window that holds `time`.
+    /// Returns the start of the window that contains `time`.
     pub fn start_of(&self, time: i64) -> i64 {
         self.bounds(time).0
     }
 
-    /// How far the clock of the zone is ahead of UTC at `time`, ns.
+    /// Returns the time zone's offset from UTC at `time`, in nanoseconds.
     pub fn zone_offset(&self, time: i64) -> i64 {
         self.zone.map_or(0, |zone| zone_offset(zone, time))
     }
 
-    /// Moves a window's start on to that of the next one, over changes of the clock. `offset` is the zone's at the start.
+    /// Advances `start` to the next window, adjusting for time zone transitions. `offset` tracks the zone's
+    /// UTC offset at `start`.
     pub fn step(&self, start: &mut i64, offset: &mut i64, ascending: bool) {
         let every = self.interval.map_or(0, |interval| interval.every);
         *start = if ascending { start.saturating_add(every) } else { start.saturating_sub(every) };
@@ -77,13 +78,14 @@ impl Windows {
         }
     }
 
-    /// The move of a border where the clock was changed within the window, unless the change is longer than it.
+    /// Returns the shift of a window boundary caused by a time zone transition, or 0 if the shift is at least
+    /// as long as the window.
     fn correction(&self, zone: i64, border: i64, every: i64) -> i64 {
         let moved = zone - self.zone_offset(border);
         if moved != 0 && moved.abs() < every { moved } else { 0 }
     }
 
-    /// The engine's form, where the windows need no calendar.
+    /// Returns the engine's fixed-width window, or `None` if there is a time zone or no interval.
     pub fn plain(&self) -> Option<Window> {
         match (self.interval, self.zone) {
             (Some(Interval { every, offset }), None) => Some(Window { every, offset }),
@@ -91,7 +93,8 @@ impl Windows {
         }
     }
 
-    /// Runs of rows in the same window: (window start, rows). `times` ascend or descend.
+    /// Calls `visit(start, end, rows)` for each run of rows in the same window. `times` may ascend or
+    /// descend.
     pub fn runs(&self, times: &[i64], mut visit: impl FnMut(i64, i64, Range<usize>)) {
         let mut at = 0;
         while at < times.len() {
@@ -109,7 +112,7 @@ impl Windows {
     }
 }
 
-/// How far a zone's clock is ahead of UTC at `time`, both in ns.
+/// Returns the zone's offset from UTC at `time`. Both are in nanoseconds.
 fn zone_offset(zone: Zone, time: i64) -> i64 {
     const SECOND: i64 = 1_000_000_000;
     zone.offset_at(time.div_euclid(SECOND)) * SECOND
@@ -130,7 +133,7 @@ mod tests {
             start: 0,
             end: i64::MAX - 1,
         };
-        // 2000-04-02 has 23 hours there: 08:00Z to 07:00Z of the next day.
+        // In this zone 2000-04-02 has 23 hours, from 08:00Z to 07:00Z on the next day.
         let day = 954_662_400_000_000_000 + HOUR;
         let (start, end) = windows.bounds(day);
         assert_eq!(start, 954_662_400_000_000_000);
