@@ -11,6 +11,8 @@
 //! 4. Entries of shards that the node has no part in any more go to the present owners; those of shards that are gone go.
 //! 5. Beyond `max-size` and `max-age` the oldest segment goes and is counted. What its node lacks then is noted, and it gets that from
 //!    the other owners ([`gaps`]). So it is with what the disk does not take, and with queues that are damaged.
+//! 6. A call that is too large for the node is [split](super::split). A row that can never fit is
+//!    dropped as in 5.
 
 pub mod gaps;
 mod queue;

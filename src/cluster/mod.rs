@@ -19,6 +19,7 @@ mod peers;
 pub mod raft_link;
 mod server;
 pub mod shard_copy;
+pub mod split;
 mod spread;
 #[cfg(all(test, feature = "sim"))]
 mod tests;
@@ -134,12 +135,15 @@ pub enum CallError {
     Unknown(String),
     /// The node does not know the call: it is of an older or newer release.
     Unsupported,
+    /// The request exceeds the node's request pool. Nothing has happened, and a retry cannot succeed.
+    TooLarge,
 }
 
 impl std::fmt::Display for CallError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::NotSent(why) | Self::Unknown(why) => f.write_str(why),
+            Self::TooLarge => f.write_str("the request exceeds the node's request pool"),
             Self::Unsupported => f.write_str("the node does not know this call; is its release another one?"),
         }
     }

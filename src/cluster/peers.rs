@@ -218,6 +218,7 @@ impl From<NoAnswer> for CallError {
             NoAnswer::NotSent(why) => Self::NotSent(why),
             NoAnswer::Unknown(why) => Self::Unknown(why),
             NoAnswer::Unsupported => Self::Unsupported,
+            NoAnswer::TooLarge => Self::TooLarge,
         }
     }
 }

@@ -6,7 +6,7 @@
 //!     write, answered    per batch: u8 0 stored
 //!                                      1 the shard is gone, and nothing to be stored
 //!                                      2 its owners are others, varint epoch
-//!                                      3 refused, text
+//!                                      3 refused, text; permanently if the text begins with "too large: "
 //!     fields, asked      varint group, the fields with the types they were given
 //!     fields, answered   u8 0 the fields with the types that hold | 1 refused, text
 //!     gaps, asked        varint a node, what it lacks ([`Gap`])
@@ -30,7 +30,8 @@ use tidemark_engine::together::together;
 
 use super::hints::HintQueues;
 use super::hints::gaps::Gap;
-use super::{Call, Nodes, outside, shard_copy, types, watch};
+use super::split::Response;
+use super::{Call, CallError, Nodes, outside, shard_copy, types, watch};
 use crate::cores::Cores;
 use crate::runtime::LocalFuture;
 
@@ -38,6 +39,9 @@ use crate::runtime::LocalFuture;
 const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Between two looks at it.
 const CATALOGUE_LOOKS: Duration = Duration::from_millis(5);
+
+/// Marks a refusal as permanent. Older releases would reject a whole response that had a new tag.
+const TOO_LARGE: &str = "too large: ";
 
 /// Adds a batch to the body of a call.
 pub fn put_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch: u64, batch: &[u8]) {
@@ -76,6 +80,18 @@ pub enum Taken {
     Moved(u64),
     /// Not now, and why.
     Refused(String),
+    /// The batch, with those sent along, exceeds a fixed limit. Only a smaller request can succeed.
+    TooLarge(String),
+}
+
+impl Response for Taken {
+    fn is_stored(&self) -> bool {
+        *self == Self::Stored
+    }
+
+    fn is_too_large(&self) -> bool {
+        matches!(self, Self::TooLarge(_))
+    }
 }
 
 impl Coded for Taken {
@@ -91,6 +107,7 @@ impl Coded for Taken {
                 out.push(3);
                 reason.put(out);
             }
+            Self::TooLarge(reason) => Self::Refused(format!("{TOO_LARGE}{reason}")).put(out),
         }
     }
 
@@ -99,7 +116,13 @@ impl Coded for Taken {
             0 => Self::Stored,
             1 => Self::Gone,
             2 => Self::Moved(Coded::take(bytes)?),
-            3 => Self::Refused(Coded::take(bytes)?),
+            3 => {
+                let reason: String = Coded::take(bytes)?;
+                match reason.strip_prefix(TOO_LARGE) {
+                    Some(limit) => Self::TooLarge(limit.to_owned()),
+                    None => Self::Refused(reason),
+                }
+            }
             _ => return Err(Malformed("what became of a batch")),
         })
     }
@@ -109,6 +132,17 @@ impl Coded for Taken {
 pub fn taken_from(mut answer: &[u8], batches: usize) -> Result<Vec<Taken>, Malformed> {
     let taken = (0..batches).map(|_| Taken::take(&mut answer)).collect::<Result<_, _>>()?;
     if answer.is_empty() { Ok(taken) } else { Err(Malformed("more answers than batches")) }
+}
+
+/// Returns the response for each batch of a write call, or why there is none.
+pub fn taken_from_call(answer: Result<Vec<u8>, CallError>, batches: usize) -> Result<Vec<Taken>, String> {
+    match answer {
+        Ok(bytes) => {
+            taken_from(&bytes, batches).map_err(|Malformed(what)| format!("malformed response: {what}"))
+        }
+        Err(error @ CallError::TooLarge) => Ok(vec![Taken::TooLarge(error.to_string()); batches]),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// The body of a question for the types that hold.
@@ -206,6 +240,7 @@ impl Writes {
         for (positions, written) in together(calls.collect()).await {
             let of_core = match written {
                 Ok(_) => Taken::Stored,
+                Err(error @ tidemark_engine::Error::Limit { .. }) => Taken::TooLarge(error.to_string()),
                 Err(error) => Taken::Refused(error.to_string()),
             };
             positions.into_iter().for_each(|at| taken[at] = of_core.clone());
@@ -298,11 +333,12 @@ mod tests {
             Taken::Refused("disk full: 7 bytes free".to_owned()),
             Taken::Moved(300),
             Taken::Gone,
+            Taken::TooLarge("write pool exceeded".to_owned()),
         ];
         let mut answer = Vec::new();
         all.iter().for_each(|one| one.put(&mut answer));
-        assert_eq!(taken_from(&answer, 4).as_deref(), Ok(&all[..]));
-        assert!(taken_from(&answer, 3).is_err() && taken_from(&answer, 5).is_err());
+        assert_eq!(taken_from(&answer, 5).as_deref(), Ok(&all[..]));
+        assert!(taken_from(&answer, 4).is_err() && taken_from(&answer, 6).is_err());
     }
 
     #[test]

@@ -73,7 +73,7 @@ counters! {
     prometheus_reads: "requests of Prometheus remote read",
     hints_kept: "writes kept for owners that did not take them",
     hint_points_sent: "points of kept writes that their owners took",
-    hints_dropped: "kept writes given up, too many or too old",
+    hints_dropped: "kept writes given up: too many, too old or too large",
     hint_bytes_now: "bytes of kept writes",
     tcp_points: "points received by TCP",
     udp_points: "points received by UDP",

@@ -341,8 +341,12 @@ impl<B: Backend> Writer<B> {
         let mut failed = None;
         for (result, lines) in self.backend.write(batches, request.consistency).await.into_iter().zip(&lines)
         {
-            router.may_be_stored |=
-                matches!(result, Ok(_) | Err(WriteError::Unreached(_) | WriteError::Timeout));
+            router.may_be_stored |= match result {
+                Ok(_) | Err(WriteError::Unreached(_) | WriteError::Timeout) => true,
+                // A cluster stores the rows that fit.
+                Err(WriteError::TooLarge(_)) => self.backend.catalogue().nodes.len() > 1,
+                Err(_) => false,
+            };
             match result {
                 Ok(outcome) => router.note_outcome(lines, &outcome),
                 Err(error) => failed = failed.or(Some(error)),

@@ -9,6 +9,9 @@
 //! 6. What an owner did not take is kept for it: its task makes a hint of it. Whatever the client was told, the owners that
 //!    took a batch keep it, and the others get it.
 //!
+//! A request that is too large for an owner is [split](crate::cluster::split). A row that can never fit counts
+//! against every level: its hint is no promise that the owner will accept it.
+//!
 //! Owners that only join or leave get every write and count for no level. A batch whose shard was dropped is not acknowledged:
 //! this node may have heard late of it, and the client may mean a database that was made anew.
 
@@ -18,6 +21,8 @@ mod round;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +38,8 @@ use super::types;
 use super::{Backend, Consistency, LocalCores, Routed, WriteError};
 use crate::cluster::hints::gaps::Gap;
 use crate::cluster::hints::{Hints, PROCESSOR};
-use crate::cluster::writes::{Taken, put_batch, taken_from};
+use crate::cluster::split::{Part, Response, send_in_parts};
+use crate::cluster::writes::{Taken, put_batch, taken_from_call};
 use crate::cluster::{Call, NodeState, Nodes};
 use crate::cores::{Cores, CounterValues, GapClocks, TaggedStats, UnderWay};
 use crate::meta::{Data, MetaError};
@@ -262,22 +268,21 @@ impl<L: Local> Replicas<L> {
             false => self.ask(others, round, node, &batches).await,
         };
         // Where nobody else has it the client hears of the refusal, and nothing is missing anywhere.
-        let kept: Vec<usize> = refused
-            .iter()
-            .map(|(at, _)| *at)
-            .filter(|at| !is_local || round.batches[*at].shard().owners.len() > 1)
-            .collect();
-        let is_enough = round.consistency.counts_hints();
-        if !is_enough {
-            refused.iter().for_each(|(at, error)| round.refused(*at, node, error.clone()));
-        }
+        let is_kept = |at: usize, error: &WriteError| {
+            round.batches[at].shard().owners.len() > 1
+                || !(is_local || matches!(error, WriteError::TooLarge(_)))
+        };
+        let kept: Vec<usize> =
+            refused.iter().filter(|(at, error)| is_kept(*at, error)).map(|(at, _)| *at).collect();
+        let (undecided, failed): (Vec<_>, Vec<_>) = refused.into_iter().partition(|(_, error)| {
+            round.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
+        });
+        failed.into_iter().for_each(|(at, error)| round.refused(at, node, error));
         let hinted = keep(others, round, node, &kept).await;
-        if is_enough {
-            for (at, error) in refused {
-                match hinted.is_ok() && kept.contains(&at) {
-                    true => round.taken(at, node),
-                    false => round.refused(at, node, error),
-                }
+        for (at, error) in undecided {
+            match hinted.is_ok() && kept.contains(&at) {
+                true => round.taken(at, node),
+                false => round.refused(at, node, error),
             }
         }
         if hinted.is_err() {
@@ -329,9 +334,15 @@ impl<L: Local> Replicas<L> {
 
     /// Writes to this node's cores; what they refused.
     async fn store(&self, round: &Round, node: NodeId, batches: &[usize]) -> Vec<(usize, WriteError)> {
-        let own = batches.iter().map(|at| round.batches[*at].copy()).collect();
+        let write = async |parts: &[Part<'_>]| {
+            let own =
+                parts.iter().map(|(at, part)| round.batches[batches[*at]].with_batch(part.as_ref().clone()));
+            Ok::<_, Infallible>(self.local.write(own.collect(), Consistency::One).await)
+        };
+        let Ok(results) =
+            send_in_parts(batches.iter().map(|at| &round.batches[*at].write.batch), write).await;
         let mut refused = Vec::new();
-        for (at, written) in batches.iter().zip(self.local.write(own, Consistency::One).await) {
+        for (at, written) in batches.iter().zip(results) {
             match written {
                 Ok(_) => round.taken(*at, node),
                 Err(error) => refused.push((*at, error)),
@@ -341,10 +352,22 @@ impl<L: Local> Replicas<L> {
     }
 }
 
+impl Response for Result<WriteOutcome, WriteError> {
+    fn is_stored(&self) -> bool {
+        self.is_ok()
+    }
+
+    fn is_too_large(&self) -> bool {
+        matches!(self, Err(WriteError::TooLarge(_)))
+    }
+}
+
 /// Why another node did not take a batch.
 enum Refusal {
     /// The shard has other owners from this index of the catalogue on.
     Moved(u64),
+    /// A single row exceeds one of its pools.
+    TooLarge(String),
     Other(String),
 }
 
@@ -352,17 +375,18 @@ impl Refusal {
     fn moved(&self) -> Option<u64> {
         match self {
             Self::Moved(epoch) => Some(*epoch),
-            Self::Other(_) => None,
+            Self::TooLarge(_) | Self::Other(_) => None,
         }
     }
 }
 
 impl From<Refusal> for WriteError {
     fn from(refusal: Refusal) -> Self {
-        Self::Unreached(match refusal {
-            Refusal::Moved(_) => "the shard moves".to_owned(),
-            Refusal::Other(reason) => reason,
-        })
+        match refusal {
+            Refusal::Moved(_) => Self::Unreached("the shard moves".to_owned()),
+            Refusal::TooLarge(reason) => Self::TooLarge(reason),
+            Refusal::Other(reason) => Self::Unreached(reason),
+        }
     }
 }
 
@@ -381,15 +405,12 @@ async fn ask(
     if state == NodeState::Silent {
         return all(format!("node {node} does not answer"));
     }
-    let mut body = Vec::with_capacity(batches.iter().map(|at| round.batches[*at].bytes() + 32).sum());
-    for (at, epoch) in &asked {
-        let ShardWrite { shard, group, batch } = &round.batches[*at].write;
-        put_batch(&mut body, *shard, *group, *epoch, batch.as_bytes());
-    }
-    let Ok(_waiting) = others.waiting_for(node).try_reserve(body.len() as u64) else {
+    let bytes: usize = batches.iter().map(|at| round.batches[*at].bytes()).sum();
+    // A write above the limit goes alone, or it could never go.
+    let Ok(_waiting) = others.waiting_for(node).try_reserve(NODE_BYTES_MAX.min(bytes as u64)) else {
         return all(format!("too much waits for node {node}"));
     };
-    let mut call = others.nodes.call(node, Call::Write, body, others.write_timeout);
+    let mut call = pin!(send(others, round, node, &asked));
     let mut answer = match (round.consistency, state) {
         (Consistency::Any, NodeState::Up { reply_ns }) => {
             let usual = Duration::from_nanos(reply_ns.saturating_mul(PATIENCE_REPLIES));
@@ -415,10 +436,9 @@ async fn ask(
         }
         answer = Some(late);
     }
-    let taken = match answer.map(|answer| answer.map(|bytes| taken_from(&bytes, batches.len()))) {
-        Some(Ok(Ok(taken))) => taken,
-        Some(Ok(Err(malformed))) => return all(format!("malformed answer of node {node}: {}", malformed.0)),
-        Some(Err(error)) => return all(error.to_string()),
+    let taken = match answer {
+        Some(Ok(taken)) => taken,
+        Some(Err(reason)) => return all(reason),
         None => Vec::new(),
     };
     let mut refused = Vec::new();
@@ -428,9 +448,37 @@ async fn ask(
             Taken::Gone => round.dropped(at),
             Taken::Moved(epoch) => refused.push((at, Refusal::Moved(epoch))),
             Taken::Refused(reason) => refused.push((at, Refusal::Other(reason))),
+            Taken::TooLarge(reason) => {
+                refused
+                    .push((at, Refusal::TooLarge(format!("a point is too large for node {node}: {reason}"))));
+            }
         }
     }
     refused
+}
+
+/// Sends another node batches with the epochs of their shards, in parts if necessary. No part is sent after
+/// the write timeout.
+async fn send(
+    others: &Others,
+    round: &Round,
+    node: NodeId,
+    asked: &[(usize, u64)],
+) -> Result<Vec<Taken>, String> {
+    let end_ns = others.runtime.monotonic_ns() + others.write_timeout.as_nanos() as u64;
+    let call = async |parts: &[Part<'_>]| {
+        if others.runtime.monotonic_ns() > end_ns {
+            return Err(format!("node {node} did not store all parts of a large write in time"));
+        }
+        let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
+        for (position, part) in parts {
+            let (at, epoch) = asked[*position];
+            let ShardWrite { shard, group, .. } = &round.batches[at].write;
+            put_batch(&mut body, *shard, *group, epoch, part.as_bytes());
+        }
+        taken_from_call(others.nodes.call(node, Call::Write, body, others.write_timeout).await, parts.len())
+    };
+    send_in_parts(asked.iter().map(|(at, _)| &round.batches[*at].write.batch), call).await
 }
 
 /// Keeps batches for a node; durable when it answers.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use tidemark_engine::index::fields::FieldTypeConflict;
-use tidemark_engine::model::BatchBuilder;
+use tidemark_engine::model::{Batch, BatchBuilder};
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
 
 use crate::line_protocol::{Flow, PASSING, Point, Refusal, Sink};
@@ -121,10 +121,9 @@ impl Routed {
         catalogue.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
     }
 
-    /// Once more, for another owner.
-    pub fn copy(&self) -> Self {
-        let ShardWrite { shard, group, batch } = &self.write;
-        let write = ShardWrite { shard: *shard, group: *group, batch: batch.clone() };
+    /// Returns another batch for the same shard.
+    pub fn with_batch(&self, batch: Batch) -> Self {
+        let write = ShardWrite { shard: self.write.shard, group: self.write.group, batch };
         Self { write, group: Arc::clone(&self.group), position: self.position }
     }
 

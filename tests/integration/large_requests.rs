@@ -97,3 +97,73 @@ fn a_body_of_mostly_field_names_is_replicated() {
     let line = |at: usize| format!("m a{}{name}=1,b{}{name}=1 {at}\n", at / 25, at % 25);
     check_replicated(|_| (0..500).map(line).collect());
 }
+
+/// Has 1 MiB for writes.
+const SMALL_WRITE_POOL: &str = "[engine]\ncores = 1\n[data]\ncache-max-memory-size = \"1m\"\n";
+
+/// Starts a node with large pools and one with this configuration. Both own every shard of `db`.
+fn start_unequal(configuration: &str) -> (Node, Node) {
+    let start = |member: &str, configuration| {
+        Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {})
+    };
+    let large = start("", "[engine]\ncores = 1\nmemory = \"1g\"\n");
+    let small = start(&large.bind_address, configuration);
+    large.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
+    wait_until("both nodes take writes", || {
+        large.client().write("db=db&consistency=all", "m s=\"\" 0").status == 204
+    });
+    (large, small)
+}
+
+/// Returns a line with this many string fields of 50 kB each.
+fn wide_line(fields: usize, time: usize) -> String {
+    let more: String = (1..fields).map(|field| format!(",s{field}=\"{}\"", "x".repeat(50_000))).collect();
+    format!("m s=\"{}\"{more} {time}\n", "x".repeat(50_000))
+}
+
+/// Returns a statistic of the hints that a node keeps for its only peer.
+fn hint_statistic(node: &Node, name: &str) -> Option<u64> {
+    let answer = node.client().query("", "SHOW STATS FOR 'hh_processor'");
+    let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
+    let series = &json["results"][0]["series"][0];
+    series["values"][0][series["columns"].as_array()?.iter().position(|column| column == name)?].as_u64()
+}
+
+#[test]
+fn a_batch_larger_than_a_replicas_write_pool_is_split() {
+    let (large, small) = start_unequal(SMALL_WRITE_POOL);
+    for (node, times) in [(&large, 1..31), (&small, 31..61)] {
+        let body: String = times.map(|time| wide_line(1, time)).collect();
+        let reply = node.client().write("db=db&consistency=all", &body);
+        assert_eq!(reply.status, 204, "{}", reply.body);
+    }
+    small.client().query_until("db", "SELECT count(s) FROM m", "[0,61]");
+}
+
+#[test]
+fn a_line_larger_than_a_replicas_pool_gets_413_unless_the_level_is_met() {
+    for (configuration, fields) in [(SMALL_WRITE_POOL, 30), (SMALL, 180)] {
+        let (large, small) = start_unequal(configuration);
+        let reply = large.client().write("db=db&consistency=all", &wide_line(fields, 1));
+        assert_eq!(reply.status, 413, "{}", reply.body);
+        assert_eq!(large.client().write("db=db&consistency=one", &wide_line(fields, 2)).status, 204);
+        wait_until("the hints are dropped", || hint_statistic(&large, "writeDropped") == Some(2));
+        wait_until("the replica has fetched the lines", || {
+            small.log().contains("has what another owner had")
+        });
+        small.client().query_until("db", "SELECT count(s) FROM m", "[0,3]");
+    }
+}
+
+#[test]
+fn a_hint_larger_than_a_replicas_request_pool_does_not_block_later_hints() {
+    let (large, mut small) = start_unequal(SMALL);
+    small.stop();
+    for line in [wide_line(180, 1), wide_line(1, 2)] {
+        wait_until("the line is stored", || large.client().write("db=db", &line).status == 204);
+    }
+    small.start_again();
+    wait_until("the queue is empty", || hint_statistic(&large, "queueBytes") == Some(0));
+    assert_eq!(hint_statistic(&large, "writeDropped"), Some(1));
+    small.client().query_until("db", "SELECT count(s) FROM m", "[0,3]");
+}

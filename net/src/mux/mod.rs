@@ -91,6 +91,8 @@ pub enum Refusal {
     Unsupported,
     /// It was begun, and ended before its answer did.
     Broken,
+    /// The request is larger than the whole pool, so a retry cannot succeed; it was not begun.
+    TooLarge,
 }
 
 impl Refusal {
@@ -100,12 +102,13 @@ impl Refusal {
             Self::Busy => 2,
             Self::Unsupported => 3,
             Self::Broken => 4,
+            Self::TooLarge => 5,
         }
     }
 
     /// One of a later version has ended the call, whatever it means.
     pub fn from_number(number: u32) -> Self {
-        let known = [Self::GivenUp, Self::Busy, Self::Unsupported];
+        let known = [Self::GivenUp, Self::Busy, Self::Unsupported, Self::TooLarge];
         known.into_iter().find(|refusal| refusal.number() == number).unwrap_or(Self::Broken)
     }
 }

@@ -29,6 +29,8 @@ pub enum NoAnswer {
     /// It may have been done.
     Unknown(String),
     Unsupported,
+    /// The request exceeds the other side's pool. Nothing has happened there, and a retry cannot succeed.
+    TooLarge,
 }
 
 /// A connection that can be asked. Dropped, it ends when all answers have.
@@ -115,6 +117,7 @@ impl From<Refusal> for NoAnswer {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Unsupported => Self::Unsupported,
+            Refusal::TooLarge => Self::TooLarge,
             Refusal::Busy => Self::NotSent("the node has no room for it now".to_owned()),
             Refusal::GivenUp => Self::Unknown("the node has given it up".to_owned()),
             Refusal::Broken => Self::Unknown("the node began it and ended it early".to_owned()),

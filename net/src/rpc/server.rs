@@ -76,7 +76,9 @@ impl Side for Answers {
                 Asked::Call { stream, call, size } => {
                     let size = size as usize;
                     let Ok(memory) = self.pool.try_reserve(size as u64) else {
-                        self.serving.end(stream, Some(Refusal::Busy));
+                        let can_fit = size as u64 <= self.pool.limit();
+                        self.serving
+                            .end(stream, Some(if can_fit { Refusal::Busy } else { Refusal::TooLarge }));
                         continue;
                     };
                     let mut body = Vec::with_capacity(size);

@@ -102,8 +102,11 @@ fn answers_come_back_whole_or_in_pieces() {
 
 #[test]
 fn what_cannot_be_answered_says_whether_anything_has_happened() {
-    met(3, Faults::default(), Pool::new(1_000), |client| async move {
-        assert!(matches!(ask(&client, ECHO, 1_001).await, Err(NoAnswer::NotSent(_))), "no room");
+    let pool = Pool::new(1_000);
+    let _held = pool.try_reserve(100).unwrap();
+    met(3, Faults::default(), pool, |client| async move {
+        assert!(matches!(ask(&client, ECHO, 1_000).await, Err(NoAnswer::NotSent(_))), "no room");
+        assert_eq!(ask(&client, ECHO, 1_001).await, Err(NoAnswer::TooLarge));
         assert_eq!(ask(&client, UNKNOWN, 5).await, Err(NoAnswer::Unsupported));
         assert!(matches!(ask(&client, LOST, 5).await, Err(NoAnswer::Unknown(_))));
         assert_eq!(ask(&client, ECHO, 5).await, Ok(vec![7; 5]), "the connection goes on");

@@ -8,9 +8,10 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::wal::{Entry, entries_of};
 
-use super::super::writes::{Taken, put_batch, taken_from};
-use super::super::{Call, NodeState};
-use super::queue::{Queue, add};
+use super::super::split::{Part, send_in_parts};
+use super::super::writes::{Taken, put_batch, taken_from_call};
+use super::super::{Call, CallError, NodeState};
+use super::queue::{Queue, add, gaps_of};
 use super::{HintQueues, Hints};
 use crate::runtime::settled::settled;
 
@@ -153,7 +154,7 @@ impl<D: Disk> HintQueues<D> {
         let inner = &*self.0;
         add(&queue.counts.bytes_read, bytes);
         let data = inner.around.view.current();
-        let (mut sent, mut body) = (Vec::new(), Vec::with_capacity(bytes as usize + 64));
+        let mut sent = Vec::new();
         for hint in hints {
             if hint.shard.0 > data.last_shard_id {
                 // The catalogue does not know it yet.
@@ -162,8 +163,7 @@ impl<D: Disk> HintQueues<D> {
             let group = data.live_group(hint.group);
             let Some(shard) = group.and_then(|group| group.shard(hint.shard)) else { continue };
             if shard.is_on(queue.node) {
-                put_batch(&mut body, hint.shard, hint.group, shard.epoch, hint.batch.as_bytes());
-                sent.push(hint);
+                sent.push((hint, shard.epoch));
                 continue;
             }
             for owner in &shard.owners {
@@ -173,18 +173,30 @@ impl<D: Disk> HintQueues<D> {
         if sent.is_empty() {
             return Ok(Sent::Taken);
         }
-        let Some(taken) = self.ask(queue, body, sent.len()).await else {
+        let send = async |parts: &[Part<'_>]| {
+            let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
+            for (at, part) in parts {
+                let (hint, epoch) = &sent[*at];
+                put_batch(&mut body, hint.shard, hint.group, *epoch, part.as_bytes());
+            }
+            taken_from_call(self.ask(queue, body).await, parts.len())
+        };
+        let Ok(taken) = send_in_parts(sent.iter().map(|(hint, _)| &hint.batch), send).await else {
             add(&queue.counts.calls_failed, 1);
             return Ok(Sent::Unanswered);
         };
-        let (mut points, mut again) = (0, Vec::new());
-        for (hint, taken) in sent.iter().zip(taken) {
+        let (mut points, mut again, mut too_large) = (0, Vec::new(), Vec::new());
+        for ((hint, _), taken) in sent.iter().zip(taken) {
             match taken {
                 Taken::Stored | Taken::Gone => points += hint.batch.row_count() as u64,
                 Taken::Moved(_) | Taken::Refused(_) => again.push(hint.entry()),
+                Taken::TooLarge(_) => too_large.push(hint.entry()),
             }
         }
         add(&queue.counts.sent_points, points);
+        if !too_large.is_empty() {
+            self.drop_too_large(queue, &too_large).await?;
+        }
         if !again.is_empty() {
             self.keep(queue.node, &again).await?;
         }
@@ -194,18 +206,26 @@ impl<D: Disk> HintQueues<D> {
         Ok(if again.len() == sent.len() { Sent::Refused } else { Sent::Taken })
     }
 
-    /// What the node says of each batch; `None`: it does not answer.
-    async fn ask(&self, queue: &Queue<D>, body: Vec<u8>, batches: usize) -> Option<Vec<Taken>> {
+    /// Records that the node lacks these hints, so that it fetches them from other replicas as files.
+    async fn drop_too_large(&self, queue: &Queue<D>, hints: &[Entry<'_>]) -> Result<()> {
+        self.0.gaps.note(queue.node, &gaps_of(hints)).await?;
+        add(&queue.counts.dropped, hints.len() as u64);
+        tracing::warn!(
+            node = %queue.node,
+            writes = hints.len(),
+            "dropped hints with a point too large for the node's memory; it fetches them from other replicas"
+        );
+        Ok(())
+    }
+
+    /// Sends one write request to the queue's node.
+    async fn ask(&self, queue: &Queue<D>, body: Vec<u8>) -> std::result::Result<Vec<u8>, CallError> {
         let inner = &*self.0;
         add(&queue.counts.calls, 1);
-        let answer = match queue.node == inner.around.nodes.this() {
-            true => (inner.around.own)(body).await,
-            false => {
-                let call = inner.around.nodes.call(queue.node, Call::Write, body, inner.limits.write_timeout);
-                call.await.ok()
-            }
-        };
-        taken_from(&answer?, batches).ok()
+        match queue.node == inner.around.nodes.this() {
+            true => (inner.around.own)(body).await.ok_or(CallError::Unsupported),
+            false => inner.around.nodes.call(queue.node, Call::Write, body, inner.limits.write_timeout).await,
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId};
 
-use super::super::writes::{Taken, batches_of};
+use super::super::writes::{Asked, Taken, batches_of};
 use super::super::{Call, CallError, NodeState, Pieces};
 use super::*;
 use crate::meta::apply::apply;
@@ -20,6 +20,8 @@ struct Cluster {
     up: RefCell<Vec<u64>>,
     /// A shard that is refused everywhere.
     poisoned: Cell<u64>,
+    /// Every call with a write of this shard exceeds the request pool.
+    oversized: Cell<u64>,
     /// Numbers of writes by node, in order of arrival.
     taken: RefCell<BTreeMap<u64, Vec<u64>>>,
     /// What nodes were told that they lack.
@@ -70,6 +72,10 @@ impl Nodes for Others {
         body: Vec<u8>,
         _: Duration,
     ) -> LocalFuture<Result<Vec<u8>, CallError>> {
+        let is_oversized = |asked: &Asked| asked.write.shard.0 == self.0.oversized.get();
+        if call == Call::Write && batches_of(&body).expect("batches").iter().any(is_oversized) {
+            return Box::pin(async { Err(CallError::TooLarge) });
+        }
         let answer = self.0.up.borrow().contains(&node.0).then(|| match call {
             Call::Write => self.0.take(node.0, &body),
             Call::Gaps => {
@@ -288,6 +294,24 @@ fn a_write_that_is_always_refused_holds_up_nobody() {
         world.cluster.poisoned.set(0);
         world.runtime.sleep(Duration::from_secs(20)).await;
         assert_eq!(taken(&world), [1, 2, 3, 4, 5, 6, 7, 8, 9]);
+    });
+}
+
+#[test]
+fn a_hint_that_can_never_fit_becomes_a_gap_and_blocks_no_others() {
+    run(2, |world| async move {
+        world.cluster.oversized.set(1);
+        let queues = world.queues((0, 1), LIMITS).await;
+        for (shard, version) in [(2, 1), (1, 2), (2, 3)] {
+            keep(&queues, 2, shard, version, 10).await;
+        }
+        world.cluster.up.borrow_mut().push(2);
+        world.runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!(world.cluster.of(2), [1, 3]);
+        assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (1, 0));
+        let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: BEGIN + 2, until: BEGIN + 2 };
+        assert_eq!(*world.cluster.told.borrow(), [(2, gap)]);
+        assert_eq!(Hints::gaps(&queues).since, [(NodeId(2), BEGIN + 2)]);
     });
 }
 

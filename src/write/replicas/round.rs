@@ -23,7 +23,9 @@ struct Progress {
     wanted: usize,
     taken: usize,
     open: usize,
-    /// Why the first one that refused it did.
+    /// Owners that may accept it, now or on a retry.
+    able: usize,
+    /// Why the first of those refused it. Once they are too few for the level, why the last other owner did.
     refusal: Option<WriteError>,
     /// Its shard is gone: whoever took it has not heard of that yet.
     is_dropped: bool,
@@ -41,6 +43,7 @@ impl Progress {
     fn error(&self) -> WriteError {
         match &self.refusal {
             _ if self.is_dropped => WriteError::shard_dropped(),
+            Some(error @ WriteError::TooLarge(_)) => error.clone(),
             // Some have it, or will have.
             _ if self.taken + self.open > 0 => WriteError::too_few_replicas(),
             Some(WriteError::Unreached(reason)) => WriteError::Unreached(format!("write failed: {reason}")),
@@ -55,7 +58,8 @@ impl Round {
     pub fn new(batches: Vec<Routed>, consistency: Consistency) -> Self {
         let progress = batches.iter().map(|routed| {
             let open = routed.shard().serving().count();
-            Progress { wanted: consistency.required(open), taken: 0, open, refusal: None, is_dropped: false }
+            let wanted = consistency.required(open);
+            Progress { wanted, taken: 0, open, able: open, refusal: None, is_dropped: false }
         });
         let progress = RefCell::new(progress.collect());
         Self { batches, consistency, progress, changed: Signal::new() }
@@ -78,7 +82,14 @@ impl Round {
 
     pub fn refused(&self, at: usize, node: NodeId, error: WriteError) {
         self.note(at, node, |progress| {
-            progress.refusal.get_or_insert(error);
+            if !matches!(error, WriteError::TooLarge(_)) {
+                progress.refusal.get_or_insert(error);
+                return;
+            }
+            progress.able -= 1;
+            if progress.able < progress.wanted {
+                progress.refusal = Some(error);
+            }
         });
     }
 

@@ -34,6 +34,8 @@ enum Is {
     /// Takes calls and never answers.
     Frozen,
     Full,
+    /// No write fits its pools.
+    Small,
 }
 
 /// The nodes 1 to 3; this is node 1.
@@ -122,6 +124,9 @@ impl Nodes for Node {
                 decided.put(&mut answer);
                 return Ok(answer);
             }
+            if is == Is::Small {
+                return Err(CallError::TooLarge);
+            }
             for asked in batches_of(&body).expect("batches") {
                 match is {
                     Is::Full => Taken::Refused("write pool is full".to_owned()).put(&mut answer),
@@ -204,6 +209,9 @@ impl Backend for Node {
     async fn write(&self, batches: Vec<Routed>, _: Consistency) -> Vec<Result<WriteOutcome, WriteError>> {
         if self.0.is(1) == Is::Full {
             return batches.iter().map(|_| Err(Error::Full { what: "write pool".into() }.into())).collect();
+        }
+        if self.0.is(1) == Is::Small {
+            return batches.iter().map(|_| Err(WriteError::TooLarge("write pool".into()))).collect();
         }
         batches.iter().for_each(|routed| self.0.store(1, &routed.write.batch));
         batches.iter().map(|_| Ok(WriteOutcome::default())).collect()
@@ -402,6 +410,23 @@ fn an_owner_without_room_gets_it_later_be_it_this_node() {
     let seen = write_to(alone, &[(1, Is::Full)], Consistency::One, "m v=1 1");
     assert_eq!((seen.status, seen.result), (503, Err("write pool is full".to_owned())));
     assert!(seen.cluster.hinted.borrow().is_empty(), "the client has it still, and nobody else lacks it");
+}
+
+#[test]
+fn a_point_gets_413_only_if_its_size_rules_out_the_level() {
+    let check = |owners: &[u64], are: &[(u64, Is)], statuses: [u16; 4], hinted: &[u64]| {
+        for (level, status) in LEVELS.into_iter().zip(statuses) {
+            let seen = write_to(serving(owners), are, level, "m v=1 1");
+            assert_eq!(seen.status, status, "{level:?} of {owners:?} with {are:?}");
+            seen.cluster.hinted.borrow_mut().sort_unstable();
+            assert_eq!(*seen.cluster.hinted.borrow(), hinted);
+        }
+    };
+    check(&[1, 2, 3], &[(3, Is::Small)], [204, 204, 204, 413], &[3]);
+    check(&[1, 2, 3], &[(1, Is::Small), (3, Is::Small)], [204, 204, 413, 413], &[1, 3]);
+    check(&[1, 2], &[(1, Is::Small), (2, Is::Full)], [204, 503, 413, 413], &[1, 2]);
+    check(&[2, 3], &[(2, Is::Small), (3, Is::Small)], [413; 4], &[2, 3]);
+    check(&[3], &[(3, Is::Small)], [413; 4], &[]);
 }
 
 #[test]
