@@ -114,8 +114,9 @@ pub struct LateWatch {
     pub retention_policy: String,
     /// `None`: any.
     pub measurement: Option<Vec<u8>>,
+    /// The start of a window.
     pub before: i64,
-    /// Points are noted as ranges of this length, ns.
+    /// Points are noted as ranges of this length, ns, aligned to `before`. No range spans two windows.
     pub grain: i64,
 }
 

@@ -9,6 +9,9 @@
 //!    points along, and what failed before
 //! 4. how far each has come goes into the catalogue, so that a restart goes on from there
 //!
+//! Recomputing a window replaces its result with that of the points that remain. So outside the schedule a
+//! window is computed only if it received a late point, and never if part of its source may have expired.
+//!
 //! What a kill takes along: late points of the round that was not noted yet, and those that come in the moments before
 //! the first round after the start. Nothing of regular windows.
 
@@ -80,6 +83,9 @@ type Key = (DatabaseId, String);
 struct Progress {
     last_run: Option<i64>,
     due_again: Ranges,
+    /// The part of `due_again` that the schedule asked for. It is computed even if it has begun to expire, as
+    /// every window has that is as long as the retention period. Not persisted.
+    scheduled: Ranges,
     error: String,
     /// There was too much for one round.
     goes_on: bool,
@@ -120,6 +126,7 @@ impl Service {
             let progress = Progress {
                 last_run: (run.last_run != NEVER).then_some(run.last_run),
                 due_again: Ranges::new(&run.due_again),
+                scheduled: Ranges::default(),
                 error: run.error.clone(),
                 goes_on: false,
             };
@@ -219,7 +226,7 @@ impl Service {
         if jobs.is_empty() && !self.is_watching {
             return;
         }
-        self.exchange_late(&data, &jobs, now).await;
+        self.exchange_late(&data, &jobs).await;
         for job in &jobs {
             if job.is_due || self.progress[&job.key].goes_on {
                 self.work(job, now).await;
@@ -262,6 +269,7 @@ impl Service {
                 if let Some(run) = run {
                     let range = catch_up(&definition, definition.range(run, now), &info.name);
                     progress.due_again.add(range);
+                    progress.scheduled.add(range);
                     progress.last_run = Some(definition.last_run(now));
                 }
                 jobs.push(Job { key, database: database.name.clone(), definition, is_due: run.is_some() });
@@ -277,7 +285,7 @@ impl Service {
     }
 
     /// Step 2.
-    async fn exchange_late(&mut self, data: &Data, jobs: &[Job], now: i64) {
+    async fn exchange_late(&mut self, data: &Data, jobs: &[Job]) {
         let mut watches = Vec::new();
         for job in jobs {
             let Some(last_run) = self.progress[&job.key].last_run else { continue };
@@ -288,7 +296,7 @@ impl Service {
                     retention_policy: source.retention_policy,
                     measurement: source.measurement,
                     before: job.definition.settled_before(last_run),
-                    grain: job.definition.interval(),
+                    grain: job.definition.grain(),
                 });
             }
         }
@@ -296,22 +304,16 @@ impl Service {
         let mut marks = late::exchange_on_all_cores(&self.cores, &watches).await;
         if let Some(nodes) = self.executor.nodes() {
             let members: Vec<_> = data.nodes.iter().map(|node| node.id).collect();
-            let others = self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await;
-            marks.extend(others.late);
-            for mut mark in others.unwatched {
-                let Some(job) = jobs.iter().find(|job| watch_number(&job.key) == mark.number) else {
-                    continue;
-                };
-                let start = first_retained_window(&job.definition, data, now);
-                mark.ranges.retain(|range| range.end > start);
-                mark.ranges.iter_mut().for_each(|range| range.start = range.start.max(start));
-                marks.push(mark);
-            }
+            marks.extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
         }
         for (key, progress) in &mut self.progress {
             let number = watch_number(key);
             let ranges = marks.iter().filter(|mark| mark.number == number).flat_map(|mark| &mark.ranges);
-            ranges.for_each(|range| progress.due_again.add(*range));
+            // Later windows are left to the schedule.
+            let before =
+                watches.iter().find(|watch| watch.number == number).map_or(i64::MAX, |watch| watch.before);
+            ranges
+                .for_each(|range| progress.due_again.add(TimeRange::new(range.start, range.end.min(before))));
         }
     }
 
@@ -324,7 +326,7 @@ impl Service {
         progress.due_again = Ranges::new(&widened);
         progress.goes_on = false;
         for _ in 0..STATEMENTS_MAX {
-            let Some(range) = self.progress[&job.key].due_again.as_slice().last().copied() else { break };
+            let Some(range) = self.next_range(job, now) else { break };
             let part = job.definition.newest_part(range, WINDOWS_MAX);
             match self.execute(job, part, now).await {
                 Ok(()) => {}
@@ -332,12 +334,24 @@ impl Service {
             }
             if let Some(progress) = self.progress.get_mut(&job.key) {
                 progress.due_again.remove(part);
+                progress.scheduled.remove(part);
                 progress.error.clear();
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
             progress.goes_on = !progress.due_again.is_empty();
         }
+    }
+
+    /// Returns the newest range that is still to be computed. Expiry is checked before each statement,
+    /// because a late point may have waited long for its run.
+    fn next_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
+        let progress = self.progress.get_mut(&job.key)?;
+        // Retention follows the real clock, whatever time a request names.
+        let now = now.max(self.cores.runtime().wall_ns());
+        forget_expired(&mut progress.due_again, &job.definition, &self.cores.view().current(), now);
+        progress.scheduled.as_slice().iter().for_each(|range| progress.due_again.add(*range));
+        progress.due_again.as_slice().last().copied()
     }
 
     async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<(), String> {
@@ -435,15 +449,22 @@ fn watch_number((database, name): &Key) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }
 
-/// Returns the start of the first window whose source data is all still retained. Computing an earlier window
-/// again would replace its correct result with that of the remaining points.
-fn first_retained_window(definition: &Definition, data: &Data, now: i64) -> i64 {
-    let sources = definition.sources();
-    let policies =
-        sources.iter().filter_map(|source| data.retention_policy(&source.database, &source.retention_policy));
-    match policies.map(|policy| policy.oldest_kept(now)).max() {
-        None | Some(i64::MIN) => i64::MIN,
-        Some(oldest) => definition.widen(TimeRange::new(oldest - 1, oldest)).end,
+/// Removes from `ranges` every window whose source data may be incomplete because of retention.
+fn forget_expired(ranges: &mut Ranges, definition: &Definition, data: &Data, now: i64) {
+    for source in definition.sources() {
+        let Some(policy) = data.retention_policy(&source.database, &source.retention_policy) else {
+            continue;
+        };
+        let oldest = policy.oldest_kept(now);
+        if oldest > i64::MIN {
+            ranges.forget_before(definition.windows_reading(TimeRange::new(oldest - 1, oldest)).end);
+        }
+        // The policy may have been shorter when these were deleted.
+        for group in
+            policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > oldest)
+        {
+            ranges.remove(definition.windows_reading(group.range()));
+        }
     }
 }
 
@@ -473,5 +494,27 @@ fn points_written(answer: &Collected) -> u64 {
     match written.map(|cells| cells.get(0)) {
         Some(Cell::Integer(points)) => points as u64,
         _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::precreate::tests::{HOUR, with_group};
+    use super::*;
+    use crate::meta::ContinuousQueryInfo;
+    use crate::meta::apply::apply;
+
+    #[test]
+    fn windows_of_a_deleted_shard_group_stay_expired_under_a_longer_policy() {
+        let (mut data, group) = with_group(0, 1_000 * HOUR);
+        apply(&mut data, &Command::DeleteShardGroup { id: group.id, now: group.end }).expect("applies");
+        let policy = &data.retention_policy("db", "").expect("a policy").name;
+        let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
+        let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
+        let definition =
+            Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
+        let mut ranges = Ranges::new(&[TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR)]);
+        forget_expired(&mut ranges, &definition, &data, group.end);
+        assert_eq!(ranges.as_slice(), [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]);
     }
 }

@@ -4,6 +4,9 @@
 //! before that were written to again, and gives the notes away when it is given newer watches. One per core; ends with
 //! it. Whether a body holds late points is decided once it is stored: whoever moved a watch before reading then either
 //! reads the points or is told of them.
+//!
+//! A node that the leader cannot reach keeps outdated watches while more windows are computed. So a point also
+//! counts as late if its window had ended when it was received. The leader ignores windows that are not due.
 
 use std::cell::{Cell, RefCell};
 
@@ -80,6 +83,20 @@ impl Ranges {
 coded_struct!(LateWatch { number, database, retention_policy, measurement, before, grain });
 coded_struct!(LateMark { number, ranges });
 
+impl LateWatch {
+    /// Returns the start of the range of length `grain` that holds `time`.
+    fn grain_start(&self, time: i64) -> i64 {
+        // The watch may come from another node.
+        let grain = i128::from(self.grain.max(1));
+        time.saturating_sub((i128::from(time) - i128::from(self.before)).rem_euclid(grain) as i64)
+    }
+
+    /// Returns the time before which a point received at `now` is late.
+    fn late_before(&self, now: i64) -> i64 {
+        self.before.max(self.grain_start(now))
+    }
+}
+
 /// Gives every core of this node new watches, and returns what they recorded for the old ones.
 pub async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateMark> {
     let mut marks = Vec::new();
@@ -117,17 +134,17 @@ impl Late {
     }
 
     /// Whether a point of this time may be late for somebody.
-    pub fn concerns(&self, database: &str, retention_policy: &str, earliest: i64) -> bool {
+    pub fn concerns(&self, database: &str, retention_policy: &str, earliest: i64, now: i64) -> bool {
         self.watched.borrow().iter().any(|(watch, _)| {
-            earliest < watch.before
+            earliest < watch.late_before(now)
                 && watch.database == database
                 && watch.retention_policy == retention_policy
         })
     }
 
     /// Notes points of a body that is being read a second time.
-    pub fn noting<'a>(&'a self, database: &'a str, retention_policy: &'a str) -> Noting<'a> {
-        Noting { late: self, database, retention_policy, generation: 0, shapes: Vec::new() }
+    pub fn noting<'a>(&'a self, database: &'a str, retention_policy: &'a str, now: i64) -> Noting<'a> {
+        Noting { late: self, database, retention_policy, now, generation: 0, shapes: Vec::new() }
     }
 }
 
@@ -136,8 +153,10 @@ pub struct Noting<'a> {
     late: &'a Late,
     database: &'a str,
     retention_policy: &'a str,
+    /// When the body was received, ns.
+    now: i64,
     generation: u64,
-    /// By number of the shape in the body: the watches of its measurement, with the window that was noted last.
+    /// By number of the shape in the body: the watches of its measurement, with the range seen last.
     shapes: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 
@@ -162,14 +181,14 @@ impl Noting<'_> {
         });
         for (at, last) in of_measurement {
             let (watch, noted) = &mut watched[*at];
-            if point.timestamp >= watch.before || last.contains(point.timestamp) {
+            if last.contains(point.timestamp) {
                 continue;
             }
-            // The watch may come from another node.
-            let grain = watch.grain.max(1);
-            let start = point.timestamp.saturating_sub(point.timestamp.rem_euclid(grain));
-            *last = TimeRange::new(start, start.saturating_add(grain));
-            noted.add(*last);
+            let start = watch.grain_start(point.timestamp);
+            *last = TimeRange::new(start, start.saturating_add(watch.grain.max(1)));
+            if point.timestamp < watch.late_before(self.now) {
+                noted.add(*last);
+            }
         }
     }
 }
@@ -215,11 +234,11 @@ mod tests {
         assert!((0..10_000).all(|at| all.0.iter().any(|range| range.contains(at * 10))));
     }
 
-    fn write(late: &Late, body: &str) {
+    fn write(late: &Late, body: &str, now: i64) {
         let options =
             Options { precision: Precision::Nanosecond, now: 0, unsigned: false, validate_keys: false };
         let mut parser = Parser::new(options, Scratch::default());
-        parser.step(body.as_bytes(), &mut late.noting("db", "rp"), usize::MAX);
+        parser.step(body.as_bytes(), &mut late.noting("db", "rp", now), usize::MAX);
     }
 
     #[test]
@@ -234,9 +253,9 @@ mod tests {
         };
         let late = Late::default();
         assert_eq!(late.exchange(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
-        assert!(late.concerns("db", "rp", 99));
-        assert!(!late.concerns("db", "rp", 100) && !late.concerns("db", "other", 0));
-        write(&late, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n");
+        assert!(late.concerns("db", "rp", 99, 0));
+        assert!(!late.concerns("db", "rp", 100, 0) && !late.concerns("db", "other", 0, 0));
+        write(&late, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
         let mut marks = late.exchange(vec![]);
         marks.sort_by_key(|mark| mark.number);
         assert_eq!(
@@ -246,7 +265,27 @@ mod tests {
                 LateMark { number: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
             ]
         );
-        write(&late, "m v=1 5\n");
+        write(&late, "m v=1 5\n", 0);
         assert_eq!(late.exchange(vec![]), vec![]);
+    }
+
+    #[test]
+    fn an_outdated_watch_records_points_whose_window_has_ended() {
+        let (database, retention_policy) = ("db".into(), "rp".into());
+        let late = Late::default();
+        late.exchange(vec![LateWatch {
+            number: 0,
+            database,
+            retention_policy,
+            measurement: None,
+            before: 103,
+            grain: 10,
+        }]);
+        assert!(late.concerns("db", "rp", 152, 155) && !late.concerns("db", "rp", 153, 155));
+        write(&late, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
+        assert_eq!(
+            late.exchange(vec![]),
+            [LateMark { number: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
+        );
     }
 }

@@ -265,10 +265,10 @@ impl<B: Backend> Writer<B> {
         let Ok(policy) = self.policy(request) else { return };
         let (database, policy) = (request.database, policy.name.as_str());
         // A write that failed may have stored some of its points.
-        let is_late = self.late.concerns(database, policy, earliest);
+        let is_late = self.late.concerns(database, policy, earliest, request.now);
         let is_wanted = spare.router.may_be_stored && self.taps.concerns(database, policy);
         if is_late {
-            self.read_again(request, body, spare, &mut self.late.noting(database, policy)).await;
+            self.read_again(request, body, spare, &mut self.late.noting(database, policy, request.now)).await;
         }
         if is_wanted {
             let mut copying = tap::Copying::default();

@@ -185,35 +185,83 @@ fn late_points_are_recomputed_whichever_node_receives_them() {
     }
 }
 
+/// Only the first round runs by itself.
+const ON_REQUEST: &str = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
+
+/// Creates a query that sums `m` into `n`, and waits for its first round.
+fn create_sum(client: &Client, dimensions: &str) {
+    let select = format!("SELECT sum(v) INTO n FROM m GROUP BY {dimensions}");
+    client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END"));
+    wait_until("the first round has run", || {
+        client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'").contains("\"cq\"")
+    });
+}
+
 #[test]
-fn a_returning_node_does_not_cause_expired_windows_to_be_recomputed() {
-    let configuration = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
-    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {});
+fn a_returning_node_does_not_cause_windows_without_late_points_to_be_recomputed() {
+    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, ON_REQUEST, |_| {});
     let leader = start("");
     let mut follower = start(&leader.bind_address);
     let client = leader.client();
-    client.query("", "CREATE DATABASE db WITH DURATION 1h REPLICATION 2 SHARD DURATION 1h");
-    client.query(
-        "",
-        "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1m) END",
-    );
-    let first = now() / MINUTE + 5;
-    let (expired, retained) = (first + 10, first + 90);
-    // The result of the expired window includes points that are gone.
-    let points = format!("m v=1 {0}\nn sum=99 {0}\nm v=2 {1}", expired * MINUTE, retained * MINUTE);
+    client.query("", "CREATE DATABASE db WITH REPLICATION 2");
+    create_sum(&client, "time(1m)");
+    let points = format!("m v=1 {}\nm v=2 {}", 20 * MINUTE, 20 * MINUTE + 1);
     wait_until("both nodes have the points", || client.write("db=db&consistency=all", &points).status == 204);
-    wait_until("the follower has its watches", || {
-        follower.client().write("db=db&consistency=all", &format!("m v=7 {}", (first - 10) * MINUTE));
-        process(&client, "cq", first * MINUTE);
-        windows(&client, "n").contains(&(first - 10, 7.0))
-    });
+    let write_late = |follower: &Node, minute: i64, run: i64| {
+        wait_until("the follower's late point is computed", || {
+            follower.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
+            process(&client, "cq", run * MINUTE);
+            windows(&client, "n").contains(&(minute, 7.0))
+        });
+    };
+    write_late(&follower, 5, 10);
 
     follower.stop();
-    process(&client, "cq", (first + 120) * MINUTE);
+    process(&client, "cq", 21 * MINUTE);
+    client.query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE));
     follower.start_again();
-    wait_until("the retained window is computed", || {
-        process(&client, "cq", (first + 120) * MINUTE);
-        windows(&client, "n").contains(&(retained, 2.0))
-    });
-    assert_eq!(windows(&client, "n"), [(first - 10, 7.0), (expired, 99.0), (retained, 2.0)]);
+    write_late(&follower, 6, 30);
+    assert_eq!(windows(&client, "m"), [(5, 7.0), (6, 7.0), (20, 2.0)]);
+    assert_eq!(windows(&client, "n"), [(5, 7.0), (6, 7.0), (20, 3.0)]);
+}
+
+#[test]
+fn a_late_point_does_not_cause_a_partly_expired_window_to_be_recomputed() {
+    let node = Node::start(ON_REQUEST);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db WITH DURATION 1h");
+    create_sum(&client, "time(1m)");
+    let first = now() / MINUTE + 5;
+    process(&client, "cq", (first + 50) * MINUTE);
+    // The result of the first window includes points that are gone.
+    let points = format!("n sum=99 {0}\nm v=1 {0}\nm v=2 {1}", first * MINUTE, (first + 1) * MINUTE);
+    assert_eq!(client.write("db=db", &points).status, 204);
+    process(&client, "cq", (first + 60) * MINUTE + 30 * SECOND);
+    assert_eq!(windows(&client, "n"), [(first, 99.0), (first + 1, 2.0)]);
+}
+
+#[test]
+fn a_window_longer_than_the_retention_period_is_computed_once() {
+    let node = Node::start(ON_REQUEST);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db WITH DURATION 1h");
+    create_sum(&client, "time(2h)");
+    let first = (now() / MINUTE / 120 + 2) * 120;
+    assert_eq!(client.write("db=db", &format!("m v=1 {}", first * MINUTE)).status, 204);
+    process(&client, "cq", (first + 120) * MINUTE);
+    assert_eq!(windows(&client, "n"), [(first, 1.0)]);
+}
+
+#[test]
+fn a_late_point_does_not_cause_the_next_window_with_an_offset_to_be_recomputed() {
+    let node = Node::start(ON_REQUEST);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    create_sum(&client, "time(10m, 3m)");
+    client.write("db=db", &format!("m v=1 {}\nm v=2 {}", 24 * MINUTE, 25 * MINUTE));
+    process(&client, "cq", 33 * MINUTE);
+    client.query("db", &format!("DELETE FROM m WHERE time = {}", 24 * MINUTE));
+    client.write("db=db", &format!("m v=7 {}", 21 * MINUTE));
+    process(&client, "cq", 53 * MINUTE);
+    assert_eq!(windows(&client, "n"), [(13, 7.0), (23, 3.0)]);
 }

@@ -21,6 +21,9 @@ use crate::query::window::{Interval, Windows};
 use crate::query::window::{MAX_TIME, MIN_TIME};
 use crate::time_zone::Zone;
 
+/// Every time zone differs from UTC by a multiple of 15 minutes.
+const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
+
 /// A continuous query, read from its text.
 #[derive(Debug, Clone)]
 pub struct Definition {
@@ -112,9 +115,24 @@ impl Definition {
         TimeRange::new(self.windows.start_of(range.start), self.windows.bounds(range.end - 1).1)
     }
 
-    /// Length of windows, about.
-    pub fn interval(&self) -> i64 {
-        self.interval
+    /// Returns the windows whose results may depend on points in `range`.
+    pub fn windows_reading(&self, range: TimeRange) -> TimeRange {
+        let mut windows = self.widen(range);
+        for _ in 0..earlier_windows_read(&self.select) {
+            windows.end = self.windows.bounds(windows.end).1;
+        }
+        windows
+    }
+
+    /// Returns a length that divides the distance between any two window boundaries, ns.
+    pub fn grain(&self) -> i64 {
+        // Euclid's algorithm. Daylight saving time changes the length of some windows.
+        let (mut grain, mut rest) =
+            (self.interval, if self.windows.zone.is_some() { ZONE_STEP_NS } else { 0 });
+        while rest != 0 {
+            (grain, rest) = (rest, grain % rest);
+        }
+        grain
     }
 
     /// The last whole windows of a range, `windows_max` at most.
@@ -165,6 +183,25 @@ impl Definition {
 
 fn windows_of(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
     Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME }
+}
+
+/// Returns an upper bound on how many windows before its own a result reads. A transformation of an aggregate,
+/// such as `derivative(mean(v))`, reads one.
+fn earlier_windows_read(select: &SelectStatement) -> usize {
+    let of_fields = select.fields.iter().map(|field| {
+        let mut nested = 0;
+        field.expr.walk(&mut |expr| {
+            nested += usize::from(
+                matches!(expr, Expr::Call(call) if matches!(call.args.first(), Some(Expr::Call(_)))),
+            );
+        });
+        nested
+    });
+    let of_sources = select.sources.iter().map(|source| match source {
+        Source::Measurement(_) => 0,
+        Source::Subquery(inner) => earlier_windows_read(inner),
+    });
+    of_fields.max().unwrap_or(0) + of_sources.max().unwrap_or(0)
 }
 
 fn collect(select: &SelectStatement, sources: &mut Vec<ReadSource>) {
@@ -270,6 +307,7 @@ mod tests {
         let run = zoned.due(Some(day), day + 23 * HOUR).expect("due");
         assert_eq!(zoned.range(run, run), TimeRange::new(day, day + 23 * HOUR));
         assert_eq!(zoned.settled_before(day), day);
+        assert_eq!((offset.grain(), zoned.grain()), (10 * MINUTE, 15 * MINUTE));
     }
 
     #[test]
@@ -279,6 +317,18 @@ mod tests {
         assert_eq!(range, TimeRange::new(HOUR, DAY + HOUR));
         assert_eq!(query.newest_part(range, 10), TimeRange::new(DAY - 9 * HOUR, DAY + HOUR));
         assert_eq!(query.newest_part(range, 100), range);
+    }
+
+    #[test]
+    fn a_transformation_also_reads_the_window_before_its_own() {
+        let check = |select: &str, end: i64| {
+            let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END");
+            let query =
+                Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
+            assert_eq!(query.windows_reading(TimeRange::new(1, 2)), TimeRange::new(0, end * MINUTE));
+        };
+        check("SELECT mean(v) INTO n FROM m", 1);
+        check("SELECT derivative(mean(v)) INTO n FROM m", 2);
     }
 
     #[test]
