@@ -1,4 +1,4 @@
-//! Each [`CoreRequest`] as a function, with the type of its reply.
+//! Typed wrappers that send a [`CoreRequest`] and unpack its reply.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use super::{
 use crate::meta::{Command, MetaError, Outcome};
 use crate::runtime::host;
 
-/// A core that does not answer within this is not well.
+/// A core that does not respond within this time is reported as unhealthy.
 const CORE_ANSWER_MAX: Duration = Duration::from_secs(2);
 
 impl Cores {
-    /// Writes batches whose shards are owned by `core`; durable when it answers.
+    /// Writes batches to shards owned by `core`. The data is durable on success.
     pub async fn write(&self, core: usize, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
         match self.call(core, CoreRequest::Write { writes }).await? {
             CoreReply::Written(outcomes) => outcomes,
@@ -29,7 +29,7 @@ impl Cores {
         }
     }
 
-    /// The types that hold for fields of a group, decided by its registrar.
+    /// Registers fields with the shard group's type authority core and returns their authoritative types.
     pub async fn register_fields(
         &self,
         group: ShardGroupId,
@@ -42,7 +42,7 @@ impl Cores {
         }
     }
 
-    /// Those of these fields that this node knows, with their types.
+    /// Returns the requested fields that this node knows, with their registered types.
     pub async fn known_fields(
         &self,
         group: ShardGroupId,
@@ -55,8 +55,8 @@ impl Cores {
         }
     }
 
-    /// Frees a measurement's field types in a group on all cores. The registrar goes first, because a core that
-    /// has forgotten a type would otherwise learn it from there again.
+    /// Frees a measurement's field types in a shard group on all cores. The type authority goes first,
+    /// because other cores would otherwise fetch the types from it again.
     pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let forget = |core| {
             self.ask(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
@@ -74,7 +74,7 @@ impl Cores {
         }
     }
 
-    /// What a core owes the nodes; `None`: it does not know yet.
+    /// Returns a core's pending replication, or `None` while the core is still loading its hints.
     pub async fn debts(&self, core: usize) -> Result<Option<Debts>> {
         match self.call(core, CoreRequest::Debts).await? {
             CoreReply::Debts(debts) => Ok(debts),
@@ -82,7 +82,7 @@ impl Cores {
         }
     }
 
-    /// Files of shards: what is asked and answered is told in [`FileRequest`].
+    /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.
     pub async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
         match self.call(core, CoreRequest::File(request)).await? {
             CoreReply::File(answer) => answer,
@@ -90,7 +90,8 @@ impl Cores {
         }
     }
 
-    /// Has a core keep for all owners what it took from a node since a clock; how many writes.
+    /// Makes a core store hints, for all other owners, of the writes that it received from node `from` at or
+    /// after HLC timestamp `since`. Returns the number of writes.
     pub async fn hand_on(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
         match self.call(core, CoreRequest::HandOn { from, since }).await? {
             CoreReply::HandedOn(count) => count,
@@ -98,7 +99,7 @@ impl Cores {
         }
     }
 
-    /// A request that is answered by "done".
+    /// Sends a request whose reply carries only success or failure.
     pub async fn ask(&self, core: usize, request: CoreRequest) -> Result<()> {
         match self.call(core, request).await? {
             CoreReply::Done(done) => done,
@@ -106,7 +107,8 @@ impl Cores {
         }
     }
 
-    /// Tells all other cores the same, and waits until they have done it. One that is gone ends the process.
+    /// Sends a request to all other cores and waits for them. Errors are ignored, because the process exits
+    /// if a core dies.
     pub async fn ask_others(&self, request: impl Fn() -> CoreRequest) {
         let others = (0..self.count()).filter(|&core| core != self.this());
         let _ = together(others.map(|core| self.ask(core, request())).collect()).await;
@@ -119,7 +121,7 @@ impl Cores {
         }
     }
 
-    /// The queries that run on a core.
+    /// Returns the queries that are running on a core.
     pub async fn queries(&self, core: usize) -> Result<Vec<QueryInfo>> {
         match self.call(core, CoreRequest::Queries).await? {
             CoreReply::Queries(queries) => Ok(queries),
@@ -134,7 +136,7 @@ impl Cores {
         }
     }
 
-    /// Gives a core newer watches for late points; what was noted for its former ones.
+    /// Replaces a core's late-point watches and returns the marks recorded for the previous ones.
     pub async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
         match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
             CoreReply::Late(marks) => Ok(marks),
@@ -142,7 +144,7 @@ impl Cores {
         }
     }
 
-    /// Has continuous queries run as if it were `time`; empty names are all.
+    /// Runs continuous queries as if the current time were `time`. An empty name matches everything.
     pub async fn run_continuous_queries(
         &self,
         database: String,
@@ -155,7 +157,7 @@ impl Cores {
         }
     }
 
-    /// Begins or ends counting requests by sender on a core; the counts so far.
+    /// Starts or stops counting requests per client on a core, and returns the counts so far.
     pub async fn count_senders(&self, core: usize, begin: bool) -> Result<Vec<SenderCount>> {
         match self.call(core, CoreRequest::CountSenders(begin)).await? {
             CoreReply::Senders(counts) => Ok(counts),
@@ -163,7 +165,7 @@ impl Cores {
         }
     }
 
-    /// A core's numbers that have tags.
+    /// Returns a core's tagged statistics.
     pub async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
         match self.call(core, CoreRequest::TaggedStats).await? {
             CoreReply::Tagged(stats) => Ok(stats),
@@ -171,7 +173,7 @@ impl Cores {
         }
     }
 
-    /// What statements cost that were asked of a core.
+    /// Returns the cost statistics of the statements that a core coordinated.
     pub async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
         match self.call(core, CoreRequest::StatementStats).await? {
             CoreReply::Statements(stats) => Ok(stats),
@@ -179,7 +181,7 @@ impl Cores {
         }
     }
 
-    /// What the node remembers of its last hour.
+    /// Returns the node's history since `since_ms`. The node retains one hour.
     pub async fn remembered(&self, since_ms: i64) -> Result<Remembered> {
         match self.call(0, CoreRequest::Remembered { since_ms }).await? {
             CoreReply::Remembered(remembered) => Ok(*remembered),
@@ -187,7 +189,7 @@ impl Cores {
         }
     }
 
-    /// The node's refused lines for a database, or all: the newest first.
+    /// Returns the node's rejected lines, newest first. An empty name selects all databases.
     pub async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
         match self.call(0, CoreRequest::Rejects { database }).await? {
             CoreReply::Rejects(rejects) => rejects,
@@ -195,21 +197,22 @@ impl Cores {
         }
     }
 
-    /// What keeps this node from writing: a sentence of the process, and one per core.
+    /// Returns the problems that prevent this node from writing: at most one for the process and one per
+    /// core.
     pub async fn troubles(&self) -> Vec<String> {
         let checks = (0..self.count()).map(|core| async move {
             let asked = self.ask(core, CoreRequest::CheckWritable);
             match self.runtime().timeout(CORE_ANSWER_MAX, asked).await {
                 Some(Ok(())) => None,
                 Some(Err(error)) => Some(format!("core {core}: {error}")),
-                None => Some(format!("core {core} does not answer")),
+                None => Some(format!("core {core} is not responding")),
             }
         });
         let of_cores = together(checks.collect()).await.into_iter().flatten();
         host::short_of_files().into_iter().chain(of_cores).collect()
     }
 
-    /// What these shards of a core hold.
+    /// Returns statistics for the given shards of a core.
     pub async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
         match self.call(core, CoreRequest::ShardStats(shards)).await? {
             CoreReply::Shards(stats) => stats,
@@ -217,7 +220,7 @@ impl Cores {
         }
     }
 
-    /// Has the catalogue changed. When it answers, every core of this node has the new state.
+    /// Proposes a metadata change. On success, every core of this node has the new metadata.
     pub async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
         match self.call(0, CoreRequest::Propose(command)).await {
             Ok(CoreReply::Proposed(outcome)) => outcome,
@@ -226,7 +229,7 @@ impl Cores {
         }
     }
 
-    /// The node that decides about the catalogue, as far as this one knows. It also does what one node does for all.
+    /// Returns the metadata leader, if this node knows one. The leader also runs cluster-wide tasks.
     pub async fn leader(&self) -> Option<NodeId> {
         match self.call(0, CoreRequest::Leader).await {
             Ok(CoreReply::Leader(leader)) => leader,
@@ -234,21 +237,21 @@ impl Cores {
         }
     }
 
-    /// Whether this node does what one node does for all.
+    /// Returns whether this node is the leader and therefore runs cluster-wide tasks.
     pub async fn leads(&self) -> bool {
         self.leader().await == Some(NodeId(self.node()))
     }
 
-    /// Before anybody is told that something does not exist: waits until this node has the catalogue that the leader has now, for
-    /// a second at most. On a node that is the whole cluster it has.
+    /// Waits up to one second for this node's metadata to catch up with the leader's. Call this before
+    /// reporting that an object does not exist. Returns immediately in a single-node cluster.
     pub async fn catch_up(&self) {
         if self.view().current().nodes.len() > 1 {
-            // Without an answer what is known here has to do.
+            // If the leader does not respond, fall back to the local metadata.
             let _ = self.ask(0, CoreRequest::CatchUp).await;
         }
     }
 }
 
 fn mismatch() -> Error {
-    Error::Invalid("BUG: a core answered another question".to_owned())
+    Error::Invalid("BUG: a core's reply does not match the request".to_owned())
 }

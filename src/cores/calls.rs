@@ -1,7 +1,7 @@
-//! Requests on their way between two cores, and their replies: both sides of a [`Message::Call`](super::Message::Call).
+//! The caller and callee sides of a [`Message::Call`](super::Message::Call) between two cores.
 //!
-//! A question whose asker is gone ends where it is answered. What changes anything runs to its end, whoever waits for it:
-//! a future that is dropped in the midst of a change would leave half of it.
+//! A read-only request is cancelled when its caller goes away. A mutating request always runs to completion,
+//! because dropping its future could leave the change half applied.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,19 +14,20 @@ use super::cancelled::{Cancelled, part, until_cancelled};
 use super::{CoreReply, CoreRequest, Message};
 use crate::runtime::{LocalFuture, Priority, Runtime};
 
-/// A reply under way. Dropped early, a task keeps the credit until the reply is there or the question has ended.
+/// A reply that has not arrived yet. If this is dropped early, a task holds the credit until the reply
+/// arrives or the request is cancelled.
 pub struct Answered<'a> {
     receiver: flume::Receiver<CoreReply>,
     credit: Option<Reservation>,
-    /// Of a question: whoever answers it ends at a word.
+    /// Cancels the request. Set only for read-only requests.
     end: Option<flume::Sender<()>>,
     cancelled: &'a Cancelled,
     runtime: &'a Runtime,
 }
 
 impl<'a> Answered<'a> {
-    /// The message for a request, and its reply to be. The credit comes back when the core has answered, even if nobody
-    /// waits for the answer any more: until then the request stands in its mailbox.
+    /// Returns the message for a request and the handle to its reply. The credit is released only when the
+    /// core has replied, even if the caller is gone, because the request occupies the mailbox until then.
     pub fn to(
         request: CoreRequest,
         credit: Reservation,
@@ -62,7 +63,8 @@ impl Drop for Answered<'_> {
     }
 }
 
-/// A change on the asker's own core. The asker works on it while it waits; when it is gone, a task does the rest.
+/// A mutating request on the caller's own core. The caller polls it inline; if the caller is dropped, a
+/// spawned task finishes it.
 pub struct ToItsEnd<'a> {
     work: Option<LocalFuture<CoreReply>>,
     priority: Priority,
@@ -98,7 +100,7 @@ impl Drop for ToItsEnd<'_> {
     }
 }
 
-/// Serves a call: a question until it is given up.
+/// Runs a request and sends its reply. Stops early if a read-only request is cancelled.
 pub async fn answer(
     served: impl Future<Output = CoreReply>,
     reply: flume::Sender<CoreReply>,
@@ -128,7 +130,7 @@ pub(super) mod tests {
     use super::*;
     use crate::runtime::Door;
 
-    /// Keeps what is started.
+    /// A runtime that collects spawned tasks without running them.
     #[derive(Default)]
     pub struct Tasks(RefCell<Vec<LocalFuture<()>>>);
 
@@ -169,7 +171,7 @@ pub(super) mod tests {
         })
     }
 
-    /// The core that is asked works for ever, or until it is told otherwise.
+    /// The caller's side of a call. Each test plays the serving core.
     struct Asked {
         tasks: Rc<Tasks>,
         runtime: Runtime,
@@ -185,13 +187,13 @@ pub(super) mod tests {
         }
 
         fn ask(&self, request: CoreRequest) -> (Message, Answered<'_>) {
-            let credit = self.credits.try_reserve(60).expect("there is room");
+            let credit = self.credits.try_reserve(60).expect("credit is available");
             Answered::to(request, credit, &self.cancelled, &self.runtime)
         }
     }
 
     fn served(message: Message, work: impl Future<Output = CoreReply>) -> impl Future<Output = ()> {
-        let Message::Call { reply, cancel, .. } = message else { panic!("no call") };
+        let Message::Call { reply, cancel, .. } = message else { panic!("expected Message::Call") };
         answer(work, reply, cancel)
     }
 
@@ -202,7 +204,10 @@ pub(super) mod tests {
         let mut serving = Box::pin(served(message, pending()));
         assert!(block_on(poll_once(&mut serving)).is_none());
         drop(answered);
-        assert!(block_on(poll_once(asked.cancelled.are_over())).is_none(), "it may hold memory");
+        assert!(
+            block_on(poll_once(asked.cancelled.are_over())).is_none(),
+            "the request may still hold memory"
+        );
         block_on(zip(asked.cancelled.are_over(), serving));
         let keeps_credit = asked.tasks.0.borrow_mut().pop().expect("a task keeps the credit");
         assert_eq!(asked.credits.used(), 60);
@@ -234,7 +239,7 @@ pub(super) mod tests {
         let mut serving = Box::pin(served(message, work));
         drop(answered);
         assert!(block_on(poll_once(&mut serving)).is_none());
-        is_wanted.0.send(()).expect("it waits");
+        is_wanted.0.send(()).expect("the request is waiting");
         block_on(serving);
         assert!(is_done.get() && asked.cancelled.is_empty());
     }

@@ -1,8 +1,8 @@
-//! Parts of queries on other cores that were given up before their end: they are told so, and waited for.
+//! Cancels the parts of a query that run on other cores, and waits for them to stop.
 //!
-//! A query that was ended is answered when its parts are over: who sees the answer and asks again finds their memory free.
-//! Each part has a channel for one word. The asker sends the word when it gives the part up; whoever works for it holds the
-//! other end for as long as it holds anything else.
+//! A cancelled query responds only after all its parts have stopped, so a client that retries finds their
+//! memory free. Each part has a channel of capacity one. The caller sends on it to cancel, and the worker
+//! holds the receiver until it has released all other resources.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -10,42 +10,45 @@ use std::rc::Rc;
 
 use futures_lite::future::or;
 
-/// What a core gave up and is not yet over where it runs; cheap to clone.
+/// The work that a core has cancelled and that may still be running. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Cancelled(Rc<RefCell<Vec<flume::Sender<()>>>>);
 
-/// The two ends of a part: the asker's, and that of whoever works for it.
+/// Creates a cancellation channel. The caller keeps the sender and the worker keeps the receiver.
 pub fn part() -> (flume::Sender<()>, flume::Receiver<()>) {
     flume::bounded(1)
 }
 
-/// Works for a part until it is done or given up.
+/// Runs `work` until it completes or is cancelled.
 pub async fn until_cancelled(work: impl Future<Output = ()>, cancel: flume::Receiver<()>) {
     let told = async {
         let _ = cancel.recv_async().await;
     };
     or(work, told).await;
-    // Last, when the work and all it held are gone: the asker may wait for that.
+    // Drop the receiver last, because the caller takes that as proof that the work has released its
+    // resources.
     drop(cancel);
 }
 
 impl Cancelled {
-    /// Ends a part. What it has sent goes with the asker: nothing but the way to it is kept.
+    /// Cancels a part and tracks it until it stops. Only the cancellation sender is retained, not the part's
+    /// results.
     pub fn add(&self, end: &flume::Sender<()>) {
         let _ = end.try_send(());
         let mut parts = self.0.borrow_mut();
-        // A client that goes away leaves parts that nobody waits for; and a query may give up thousands at once.
+        // Prune here, because nothing waits for the parts of a disconnected client. Prune only at capacity,
+        // because a query may cancel thousands of parts at once.
         if parts.len() == parts.capacity() {
             parts.retain(|part| !part.is_disconnected());
         }
         parts.push(end.clone());
     }
 
-    /// Waits until all that were given up so far are over.
+    /// Waits until all work cancelled so far has stopped.
     pub async fn are_over(&self) {
         let parts = self.0.borrow().clone();
         for part in parts {
-            // There is room for one word; the next waits until the other end is gone.
+            // Once the channel is full, the send blocks until the receiver is dropped.
             while part.send_async(()).await.is_ok() {}
         }
         let mut parts = self.0.borrow_mut();
@@ -67,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    /// Memory that work holds.
+    /// Stands in for memory that the work holds. Clears the flag on drop.
     struct Held<'a>(&'a Cell<bool>);
 
     impl Drop for Held<'_> {
@@ -107,7 +110,7 @@ mod tests {
         assert!(block_on(poll_once(cancelled.are_over())).is_none() && is_held.get());
         let waiting = async {
             cancelled.are_over().await;
-            assert!(!is_held.get(), "its memory is free");
+            assert!(!is_held.get(), "the work's memory must be free");
         };
         block_on(zip(waiting, working));
         assert!(cancelled.is_empty());

@@ -1,28 +1,32 @@
-//! The clock that gives batches and deletes their versions: of two writes of a point the greater one wins on every node.
+//! The hybrid logical clock (HLC) that versions batches and deletes. Of two writes to a point, the greater
+//! version wins on every node.
 //!
-//! All cores of a node have one: the monotonic time, which is the same for them, plus an offset. It begins with the wall clock's
-//! time, and grows when something is seen that is ahead: in the node's WALs at a start, later from other nodes. So what follows
-//! something gets the greater version, also after a restart, and whatever the wall clock does. Two cores that give
-//! versions at once may give the same clock; the number of the core in the upper bits of the node word tells them apart.
+//! All cores of a node share one clock: monotonic time plus an offset. It starts at wall-clock time and
+//! advances whenever the node observes a later timestamp, in its WALs at startup or from other nodes. A
+//! causally later operation therefore gets a greater version, even across restarts and wall-clock changes.
+//! Two cores may issue the same timestamp concurrently; the core index in the upper bits of the version's
+//! node field breaks the tie.
 
 use tidemark_engine::model::{NodeId, Version};
 
 use crate::runtime::Gauges;
 
-/// Bits of the node word below the number of the core: nodes are numbered from 1 on.
+/// Bits of a version's node field that hold the node id, which starts at 1. The core index is stored above
+/// them.
 const NODE_BITS: u32 = 48;
 
-/// Who gave a version.
+/// Returns the node that issued a version.
 pub fn node_of((_, node): Version) -> NodeId {
     NodeId(node & ((1 << NODE_BITS) - 1))
 }
 
-/// What all cores of a node share of its clock.
+/// The clock state that all cores of a node share.
 #[derive(Clone)]
 pub(super) struct SharedClock {
-    /// What each core found to be the least; the greatest holds for all.
+    /// The minimum offset that each core requires. All cores use the greatest.
     offsets: Gauges,
-    /// The last clock that each core gave. The time alone is no order: it stands still between its ticks, milliseconds on some machines.
+    /// The last timestamp that each core issued. Monotonic time alone cannot order versions, because its
+    /// resolution is milliseconds on some machines.
     given: Gauges,
 }
 
@@ -32,7 +36,7 @@ impl SharedClock {
     }
 }
 
-/// One core's hand on the node's clock.
+/// One core's handle to the node's clock.
 pub(super) struct Clock {
     shared: SharedClock,
     core: usize,
@@ -46,14 +50,14 @@ impl Clock {
         clock
     }
 
-    /// What is given from now on is greater than this.
+    /// Advances the clock so that all later timestamps are greater than `clock`.
     pub fn see(&self, clock: u64, monotonic_ns: u64) {
         if clock >= self.now(monotonic_ns) {
             self.shared.offsets.set(self.core, clock.saturating_add(1).saturating_sub(monotonic_ns));
         }
     }
 
-    /// The version of a batch made now, greater than any this node gave before.
+    /// Issues a version greater than any that this node issued before.
     pub fn next(&self, monotonic_ns: u64) -> Version {
         let clock = self.now(monotonic_ns).max(self.shared.given.max().saturating_add(1));
         self.shared.given.set(self.core, clock);
@@ -76,18 +80,18 @@ mod tests {
         let first = one.next(20);
         assert!(first.0 > 1_000);
         assert!(other.next(21) > first && one.next(21) > first);
-        // Another node is ahead: all cores go on from there.
+        // A timestamp from a node that is ahead advances all cores.
         other.see(5_000, 30);
         let later = one.next(31);
         assert!(later.0 > 5_000 && one.next(31) > later && other.next(32) > later);
-        // One that is behind changes nothing.
+        // An older timestamp has no effect.
         one.see(2_000, 40);
         assert_eq!(one.next(40).0, 5_001 + 10);
-        // The next life begins with an older wall clock, and finds the versions of this one in its WALs.
+        // After a restart with an earlier wall clock, the node observes the versions in its WALs.
         let [one, other] = [0, 1].map(|core| Clock::new(SharedClock::new(2), core, 7, 300, 0));
         one.see(later.0, 5);
         assert!(one.next(5) > later);
-        assert!(other.next(5) < later, "another node's clock is its own");
+        assert!(other.next(5) < later, "separate nodes do not share a clock");
     }
 
     #[test]

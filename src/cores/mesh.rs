@@ -1,26 +1,26 @@
-//! What joins the cores, made before they start: a mailbox each, and the numbers that all of them see.
+//! The mailboxes and shared gauges that connect the cores. They are created before the cores start.
 
 use super::Message;
 use super::clock::SharedClock;
 use crate::runtime::Gauges;
 
-/// Numbers that cores read of each other without asking; one per core, unless said otherwise.
+/// Values that cores read without sending a request. Each has one slot per core unless noted.
 #[derive(Clone)]
 pub(super) struct SharedGauges {
     pub connections: Gauges,
     pub quiet_connections: Gauges,
-    /// Changes of what the catalogue would say.
+    /// Schema change counters.
     pub schema_changes: Gauges,
-    /// Queries that run.
+    /// Running queries.
     pub queries: Gauges,
     pub clock: SharedClock,
-    /// Of the node: the clock when all was there to serve.
+    /// The HLC timestamp at which the node became ready. One slot per node.
     pub started: Gauges,
-    /// Of the node: the clock that it has on disk.
+    /// The persisted HLC upper bound. One slot per node.
     pub ceiling: Gauges,
 }
 
-/// One core's part.
+/// One core's endpoint in the mesh.
 pub struct MeshEnd {
     pub(super) core: usize,
     pub(super) senders: Vec<flume::Sender<Message>>,
@@ -29,9 +29,9 @@ pub struct MeshEnd {
 }
 
 impl MeshEnd {
-    /// The parts of so many cores, in order.
+    /// Creates the endpoints of `cores` cores, in core order.
     pub fn of_all(cores: usize) -> Vec<Self> {
-        // Bounded by the credits of each pair, in bytes.
+        // The byte credits of each pair of cores bound these channels.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let gauges = SharedGauges {
             connections: Gauges::new(cores),
@@ -47,12 +47,12 @@ impl MeshEnd {
         receivers.into_iter().enumerate().map(end).collect()
     }
 
-    /// The number of this core.
+    /// Returns this core's index.
     pub fn core(&self) -> usize {
         self.core
     }
 
-    /// How many cores there are.
+    /// Returns the number of cores.
     pub fn cores(&self) -> usize {
         self.senders.len()
     }

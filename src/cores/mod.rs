@@ -1,13 +1,14 @@
-//! One loop per CPU, and the handle by which the rest of the server asks any core.
+//! Messaging between cores, each of which runs one event loop on one CPU.
 //!
-//! A core owns its shards, its WAL, its connections. Whoever wants something of it sends a [`CoreRequest`] and awaits the
-//! [`CoreReply`]; the own core is called directly. Between two cores:
+//! A core owns its shards, WAL and connections. Other code sends it a [`CoreRequest`] and awaits the
+//! [`CoreReply`]. Requests to the current core are direct calls. Between two cores:
 //!
-//! * Bytes are taken from the pair's credits before a request is sent, and given back with the reply, whose room they
-//!   include: a mailbox is bounded and a reply never waits. What is small and rare takes none and never waits for data.
-//! * Whoever drains a mailbox starts a task per request and never waits for another core itself.
-//! * A scan is a stream of its own; dropping it ends the work on the other core at its next step. So does dropping a
-//!   question; what changes anything runs to its end.
+//! * The sender reserves byte credits for both the request and its reply, and releases them when the reply
+//!   arrives. This bounds the mailbox, and a reply never waits. Small, rare requests need no credit and never
+//!   queue behind data.
+//! * The mailbox loop spawns a task per request and never waits for another core.
+//! * Each scan has its own stream. Dropping a scan or a read-only request cancels the remote work at its next
+//!   yield point. Mutating requests always run to completion.
 
 mod asking;
 mod calls;
@@ -54,52 +55,53 @@ pub use under_way::{Debts, GapClocks, Lag, UnderWay};
 use crate::meta::{Data, ShardInfo, View};
 use crate::runtime::{Gauges, LocalFuture, Runtime};
 
-/// Bytes one core may have in flight to another: a few of the largest usual batches. More only moves the queue.
+/// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
+/// queue elsewhere.
 const PAIR_BYTES_MAX: u64 = 32 << 20;
 
-/// Of questions about the types of fields. A write asks them while it holds bytes of its own kind: with one credit for both,
-/// two cores that are full of each other's writes would wait for each other.
+/// Separate credit for field type requests. A write sends them while it holds write credit, so with a single
+/// pool two cores saturated with each other's writes would deadlock.
 const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
 
-/// Bytes of chunks that travel together: waking another core costs as much as copying this.
+/// Target size of a batch of scan chunks. Waking another core costs about as much as copying this many bytes.
 const SCAN_PIECE_BYTES: u64 = 64 << 10;
 
-/// What travels between cores.
+/// A message between cores.
 enum Message {
     Call {
         request: CoreRequest,
         reply: flume::Sender<CoreReply>,
-        /// Of a question; as a scan's.
+        /// Cancellation signal. Set only for read-only requests.
         cancel: Option<flume::Receiver<()>>,
     },
     Scan {
         request: ScanRequest,
-        /// Whether the query has worked for long already.
+        /// Whether the query already counts as long-running.
         is_long: bool,
         pieces: flume::Sender<Result<ScanPiece>>,
-        /// A word, or its end: the answer is wanted no more.
+        /// A message on this channel, or its closing, cancels the scan.
         cancel: flume::Receiver<()>,
     },
-    /// A scan is likely to follow: see [`Cores::tell_of_scan`].
+    /// A scan is likely to follow. See [`Cores::prewake_scan_cores`].
     ScanComes,
-    /// A connection this core is to serve.
+    /// A connection for this core to serve.
     Connection(Accepted),
 }
 
-/// Chunks of a scan that travel together.
+/// Scan chunks that are sent in one message.
 pub struct ScanPiece {
     pub chunks: Vec<ScanChunk>,
     pub is_last: bool,
-    /// The most memory the scan held so far.
+    /// The scan's peak memory use so far.
     pub peak_bytes: u64,
 }
 
-/// What a core does with what it is asked; implemented by [`serve::Server`].
+/// Handles the requests addressed to a core. Implemented by [`serve::Server`].
 trait Local {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>>;
     fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply>;
     fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>>;
-    /// A scan that sends its pieces until it ends or `cancel` says so, or closes.
+    /// Runs a scan and sends its batches until it finishes, or until `cancel` receives a message or closes.
     fn send_scan(
         &self,
         request: ScanRequest,
@@ -108,20 +110,21 @@ trait Local {
     ) -> LocalFuture<()>;
 }
 
-/// A scan whose chunks are made, or fetched, when they are asked for.
+/// A scan that produces or fetches its chunks on demand.
 pub trait PulledScan {
     fn peak_bytes(&self) -> u64;
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>>;
 }
 
-/// One core's way to all cores; cheap to clone, never leaves its core. Beside it stands what was given up by all who share it.
+/// A core's handle to all cores. Cheap to clone, and never leaves its core. Clones share the set of cancelled
+/// work.
 #[derive(Clone)]
 pub struct Cores(Rc<Inner>, Cancelled);
 
 struct Inner {
     this: usize,
     mailboxes: Vec<flume::Sender<Message>>,
-    /// Per core, what may still be sent to it.
+    /// Remaining send credit per destination core.
     credits: Vec<Pool>,
     field_credits: Vec<Pool>,
     local: OnceCell<Rc<dyn Local>>,
@@ -129,14 +132,14 @@ struct Inner {
     view: View,
     counters: Counters,
     gauges: SharedGauges,
-    /// What this core counts its changes of the schema from.
+    /// The random initial value of this core's schema change counter.
     first_change: u64,
     clock: Clock,
-    /// The greatest one in the WALs of this core's former run.
+    /// The greatest HLC timestamp in the WALs that this core replayed.
     replayed_clock: Cell<u64>,
     under_way: UnderWay,
     lag: RefCell<Rc<Lag>>,
-    /// The other cores that had a part in the last scan, if this core had one, too.
+    /// The other cores that took part in the last scan.
     scanned_with: RefCell<Vec<usize>>,
     write_timeout: Duration,
     node: u64,
@@ -144,7 +147,7 @@ struct Inner {
 
 impl Cores {
     fn new(end: &MeshEnd, runtime: Runtime, view: View, node: u64, write_timeout: Duration) -> Self {
-        // The sum over all cores stays far from the end of the numbers.
+        // The shift keeps the sum over all cores far from overflow.
         let first_change = runtime.random() >> 16;
         end.gauges.schema_changes.set(end.core, first_change);
         let (wall_ns, monotonic_ns) = (runtime.wall_ns(), runtime.monotonic_ns());
@@ -174,7 +177,7 @@ impl Cores {
         self.0.mailboxes.len()
     }
 
-    /// The number of this core.
+    /// Returns this core's index.
     pub fn this(&self) -> usize {
         self.0.this
     }
@@ -191,13 +194,13 @@ impl Cores {
         &self.0.gauges.connections
     }
 
-    /// Those of them that ask nothing at the moment, as each core last saw.
+    /// Returns each core's most recent count of idle connections.
     pub fn quiet_connections(&self) -> &Gauges {
         &self.0.gauges.quiet_connections
     }
 
-    /// A number that grows with every change of series, fields or tag keys on any core that was acknowledged. Other nodes know it
-    /// too, so that no two runs count from the same one.
+    /// Returns a counter that grows with every acknowledged change to series, fields or tag keys on any core.
+    /// It starts at a random value, because other nodes remember it across restarts of this node.
     pub fn schema_changes(&self) -> u64 {
         self.0.gauges.schema_changes.sum()
     }
@@ -206,47 +209,49 @@ impl Cores {
         self.0.gauges.schema_changes.set(self.0.this, self.0.first_change + changes);
     }
 
-    /// Queries running on each core.
+    /// Returns the number of running queries on each core.
     pub fn query_counts(&self) -> &Gauges {
         &self.0.gauges.queries
     }
 
-    /// This core's copy of the catalogue.
+    /// Returns this core's view of the cluster metadata.
     pub fn view(&self) -> &View {
         &self.0.view
     }
 
-    /// This node's id.
+    /// Returns this node's id.
     pub fn node(&self) -> u64 {
         self.0.node
     }
 
-    /// The version of a batch or a delete made now: see clock.rs.
+    /// Issues the version for a new batch or delete. See `clock.rs`.
     pub fn version(&self) -> Version {
         self.0.clock.next(self.0.runtime.monotonic_ns())
     }
 
-    /// Something is here that has this clock in its version: what follows gets a greater one.
+    /// Advances the HLC so that all later versions have a timestamp greater than `clock`.
     pub fn see_clock(&self, clock: u64) {
         self.0.clock.see(clock, self.0.runtime.monotonic_ns());
     }
 
-    /// All that is given a version from now on belongs to this run. Said by one core for all.
+    /// Records the start of this incarnation, to which all later versions belong. One core calls this for the
+    /// whole node.
     pub fn note_start(&self) {
         self.0.gauges.started.set(0, self.version().0);
     }
 
-    /// When the former run last wrote anything on this core.
+    /// Returns the HLC timestamp of the previous incarnation's last write on this core.
     pub fn replayed_clock(&self) -> u64 {
         self.0.replayed_clock.get()
     }
 
-    /// What has a greater clock was not before this start.
+    /// Returns the HLC timestamp at which this incarnation started.
     pub fn started(&self) -> u64 {
         self.0.gauges.started.max()
     }
 
-    /// The clock that this node has on disk, ahead of the present one: see `cluster/clock.rs`.
+    /// Returns the persisted HLC upper bound, which is ahead of the current timestamp. See
+    /// `cluster/clock.rs`.
     pub fn ceiling(&self) -> u64 {
         self.0.gauges.ceiling.max()
     }
@@ -255,12 +260,13 @@ impl Cores {
         self.0.gauges.ceiling.set(0, clock);
     }
 
-    /// Where is noted what gets a version here and goes to other nodes, too.
+    /// Returns the tracker of writes and deletes that were versioned on this core and are still being
+    /// replicated.
     pub fn under_way(&self) -> &UnderWay {
         &self.0.under_way
     }
 
-    /// How far the nodes are.
+    /// Returns the last known replication progress of the cluster.
     pub fn lag(&self) -> Rc<Lag> {
         Rc::clone(&self.0.lag.borrow())
     }
@@ -269,14 +275,15 @@ impl Cores {
         *self.0.lag.borrow_mut() = Rc::new(lag);
     }
 
-    /// The core of this node that has a shard; `None`: it is on other nodes alone.
+    /// Returns the local core that owns a shard, or `None` if this node has no replica of it.
     pub fn core_of(&self, shard: &ShardInfo) -> Option<usize> {
         let owner = shard.owner(NodeId(self.node()))?;
         Some(placement::core_of(owner.slot, self.count()))
     }
 
-    /// Asks a core. `Error::Full`: its mailbox had no room for as long as a write may take. What changes anything runs to its
-    /// end, whether this is waited for or not.
+    /// Sends a request to a core and waits for the reply. Fails with `Error::Full` if the mailbox stays full
+    /// for the write timeout. Once sent, a mutating request runs to completion even if this future is
+    /// dropped.
     pub async fn call(&self, core: usize, request: CoreRequest) -> Result<CoreReply> {
         let inner = &*self.0;
         if core == inner.this {
@@ -295,7 +302,7 @@ impl Cores {
         answered.wait().await
     }
 
-    /// Room in a core's mailbox, in the order of asking.
+    /// Reserves space in a core's mailbox, in FIFO order.
     async fn credit(&self, core: usize, request: &CoreRequest) -> Result<Reservation> {
         let inner = &*self.0;
         let pool = match request {
@@ -310,28 +317,29 @@ impl Cores {
         };
         reserved.and_then(|reserved| reserved.ok()).ok_or_else(|| {
             counters::add(&inner.counters.mailbox_full, 1);
-            Error::Full { what: "mailbox of a core".into() }
+            Error::Full { what: "core mailbox".into() }
         })
     }
 
-    /// This core's copy of field types, to check batches by that leave the node. `None` while it starts.
+    /// Returns this core's field type cache, used to validate batches before they leave the node. Returns
+    /// `None` during startup.
     pub fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         Some(self.0.local.get()?.field_types())
     }
 
-    /// Wakes the cores that the last scan asked beside this one: a question has come whose text is still to be read, and who
-    /// asks one after another mostly asks alike.
+    /// Wakes the other cores that took part in the last scan. Called before a new query is parsed, because
+    /// consecutive queries tend to need the same cores.
     pub fn tell_of_scan(&self) {
         if self.0.runtime.is_calm() {
             for core in self.0.scanned_with.borrow().iter() {
-                // A core that is gone is told of by the scan.
+                // If the core is gone, the scan itself reports the error.
                 let _ = self.0.mailboxes[*core].send(Message::ScanComes);
             }
         }
     }
 
-    /// Starts scans of several cores' shards, which then run side by side. One of this core is pulled if `is_all` there is:
-    /// beside scans of other nodes it runs ahead.
+    /// Starts concurrent scans on several cores. `is_entire_query` means that no other node takes part. In
+    /// that case a single scan on this core is pulled on demand; otherwise scans run ahead of the consumer.
     pub async fn scan(&self, requests: Vec<(usize, ScanRequest)>, is_all: bool) -> Result<Vec<ScanStream>> {
         let inner = &*self.0;
         let local = inner.local.get().ok_or(Error::Closed)?;
@@ -354,7 +362,8 @@ impl Cores {
             }
             streams.push(stream);
         }
-        // While the others wake up. What is left of it is a task that a core which looks for their answers would hold up.
+        // Run the local scan while the other cores wake up. If it does not finish, it becomes a task, and
+        // polling for the other cores' results would delay that task.
         if let Some(mut own) = own
             && (!inner.runtime.is_calm() || poll_once(&mut own).await.is_none())
         {
@@ -365,23 +374,24 @@ impl Cores {
         Ok(streams)
     }
 
-    /// A way to the same cores for one statement, which then waits for nothing that others gave up.
+    /// Returns a handle with its own set of cancelled work, so that a statement does not wait for other
+    /// statements' cancellations.
     pub fn for_statement(&self) -> Self {
         Self(Rc::clone(&self.0), Cancelled::default())
     }
 
-    /// Waits until the scans and questions that were given up here have given their memory back.
+    /// Waits until the scans and requests cancelled through this handle have released their memory.
     pub async fn cancelled_are_over(&self) {
         self.1.are_over().await;
     }
 
-    /// Hands a connection over. The counts of both cores are the caller's task.
+    /// Transfers a connection to another core. The caller must update both cores' connection counts.
     pub fn hand_over(&self, core: usize, connection: Accepted) {
-        // A core whose mailbox is gone is stopping, and so are we: the connection closes.
+        // A closed mailbox means that the server is shutting down, so the connection is just closed.
         let _ = self.0.mailboxes[core].send(Message::Connection(connection));
     }
 
-    /// The core of each live shard that this node has.
+    /// Maps each live shard on this node to its core.
     pub fn placements(&self, data: &Data) -> hashbrown::HashMap<ShardId, usize> {
         let held = data.shards_of(NodeId(self.node()));
         held.map(|(_, shard, owner)| (shard.id, placement::core_of(owner.slot, self.count()))).collect()

@@ -1,4 +1,4 @@
-//! The asking side of scans: streams of chunks.
+//! The consumer side of a scan: a stream of chunks.
 
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
@@ -7,10 +7,10 @@ use super::cancelled::{Cancelled, part};
 use super::{PulledScan, SCAN_PIECE_BYTES, ScanPiece};
 use crate::runtime::Runtime;
 
-/// Pieces of a scan made ahead of whoever merges them.
+/// Batches that a scan may produce ahead of its consumer.
 const PIECES_AHEAD: usize = 2;
 
-/// The chunks of a scan, wherever it runs. Dropping it ends the scan.
+/// The chunks of a scan on any core. Dropping the stream cancels the scan.
 pub struct ScanStream(Source);
 
 enum Source {
@@ -23,7 +23,7 @@ struct Sent {
     chunks: std::vec::IntoIter<ScanChunk>,
     is_last: bool,
     peak_bytes: u64,
-    /// Whoever scans ends at a word, and holds the other end until then.
+    /// Cancels the scan, which holds the receiver until it has stopped.
     end: flume::Sender<()>,
     cancelled: Cancelled,
     runtime: Runtime,
@@ -44,8 +44,8 @@ impl ScanStream {
         Self(Source::Pulled(scan))
     }
 
-    /// A stream, and the scan's ends of it: where its pieces go, and where it is told that they are wanted no more. The
-    /// scan drops the second when it holds nothing any more.
+    /// Returns a stream, the sender for the scan's batches, and the scan's cancellation receiver. The scan
+    /// must drop the receiver after it has released everything else.
     pub(super) fn sent(
         cancelled: &Cancelled,
         runtime: &Runtime,
@@ -65,14 +65,14 @@ impl ScanStream {
         (Self(Source::Sent(sent)), sender, cancel)
     }
 
-    /// Another core works on the first piece now, and this one has nothing else to do for the query.
+    /// Hints that the first batch will arrive soon and that this core has no other work for the query.
     pub(super) fn expect_soon(&mut self) {
         if let Source::Sent(sent) = &mut self.0 {
             sent.is_soon = true;
         }
     }
 
-    /// The most memory the scan held, as far as is known here.
+    /// Returns the scan's last reported peak memory use.
     pub fn peak_bytes(&self) -> u64 {
         match &self.0 {
             Source::Pulled(scan) => scan.peak_bytes(),
@@ -80,7 +80,7 @@ impl ScanStream {
         }
     }
 
-    /// The next chunks at once, for who sends them on. Not to be mixed with [`next`](Self::next).
+    /// Returns the next batch of chunks, for callers that forward them. Do not mix with [`next`](Self::next).
     pub async fn next_piece(&mut self) -> Result<ScanPiece> {
         match &mut self.0 {
             Source::Pulled(scan) => next_piece(&mut **scan).await,
@@ -96,7 +96,7 @@ impl ScanStream {
     }
 }
 
-/// The next chunks of a scan that travel together.
+/// Collects the next batch of chunks from a scan.
 pub async fn next_piece(scan: &mut dyn PulledScan) -> Result<ScanPiece> {
     let (mut chunks, mut bytes, mut is_last) = (Vec::new(), 0, false);
     while !is_last && bytes < SCAN_PIECE_BYTES {
@@ -129,7 +129,7 @@ impl Sent {
             true => self.runtime.received_soon(&self.pieces).await,
             false => self.pieces.recv_async().await.ok(),
         };
-        // When nothing can come, the core is gone, and with it the process ends.
+        // A closed channel means that the core is gone and the process is exiting.
         let piece = piece.ok_or(Error::Closed)??;
         (self.is_last, self.peak_bytes) = (piece.is_last, piece.peak_bytes);
         Ok(piece)
@@ -159,9 +159,9 @@ mod tests {
         sender.send(piece(false)).unwrap();
         assert!(block_on(poll_once(cancel.recv_async())).is_none());
         drop(stream);
-        assert!(sender.is_disconnected(), "what it has sent is gone");
-        assert!(block_on(poll_once(cancel.recv_async())).is_some(), "the scan learns of it");
-        assert_eq!(block_on(poll_once(cancelled.are_over())), None, "it may hold memory");
+        assert!(sender.is_disconnected(), "buffered batches must be dropped");
+        assert!(block_on(poll_once(cancel.recv_async())).is_some(), "the scan must see the cancellation");
+        assert_eq!(block_on(poll_once(cancelled.are_over())), None, "the scan may still hold memory");
         drop(cancel);
         block_on(cancelled.are_over());
         assert!(cancelled.is_empty());

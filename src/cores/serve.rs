@@ -1,9 +1,10 @@
-//! What a core does once its store is open: it answers what it is asked, follows the catalogue, and works in the background.
+//! A core's work once its store is open: serving requests, applying metadata changes and running background
+//! tasks.
 //!
-//! - The mailbox is drained by a task that starts one task per request, in the queue of its kind.
-//! - Background steps follow one another in their own queue, which gets what the others leave.
+//! - One task drains the mailbox and spawns a task per request at that request's priority.
+//! - Background steps run one at a time, at a priority that gets only leftover CPU time.
 //!
-//! Beside [`super::start`] the only place that touches a [`Store`].
+//! Only this module and [`super::start`] access a [`Store`].
 
 pub mod contents;
 pub mod files;
@@ -38,53 +39,57 @@ use super::{CoreReply, CoreRequest, CoreStats, Cores, Local, Message, PulledScan
 use crate::meta::{Applied, Command, Data, Decision, MetaError, MetaStore, Outcome, OwnerState};
 use crate::runtime::{LocalFuture, Priority, Runtime};
 
-/// Bytes of a merge between two looks at the other queues.
+/// Bytes that a compaction processes before it yields.
 const BACKGROUND_STEP_BYTES: u64 = 256 << 10;
 
-/// Who asks for what does not exist here may wait so long for the leader's word.
+/// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
-/// A core with this many new values a second fills a file within some seconds. Measured over so long, ns.
+/// A core counts as busy at this write rate, which fills a file within seconds. The rate is measured over
+/// `BUSY_WINDOW_NS`.
 const BUSY_VALUES: u64 = 500_000;
 const BUSY_OVER_NS: u64 = 400_000_000;
 
-/// After a background step that failed: the disk may recover, the log must not fill.
+/// Delay after a failed background step. It lets the disk recover and limits log volume.
 const BACKGROUND_RETRY: Duration = Duration::from_secs(5);
 
-/// What other cores may ask of the floors above this one.
+/// Operations of the higher layers that other cores can request.
 pub trait NodeServices: 'static {
-    /// Fills in what those floors count.
+    /// Adds the higher layers' counters to `stats`.
     fn count(&self, stats: &mut CoreStats);
-    /// The queries that run on this core.
+    /// Returns the queries that are running on this core.
     fn queries(&self) -> Vec<QueryInfo>;
     fn kill_query(&self, id: u64) -> KillOutcome;
-    /// This core has a newer catalogue.
+    /// Called after this core installs newer metadata.
     fn catalogue_changed(&self);
     fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark>;
-    /// Resolves when they have run; the error is for whoever asked.
+    /// Resolves when the queries have run. The error message is meant for the client.
     fn run_continuous_queries(
         &self,
         database: String,
         name: String,
         time: i64,
     ) -> LocalFuture<Result<(), String>>;
-    /// By node, the least clock of what is kept for it on this core; `None`: what a former start kept is still being read.
+    /// Returns the oldest HLC timestamp among this core's hints for each node, or `None` while hints from
+    /// before the restart are still loading.
     fn hinted(&self) -> Option<Vec<(NodeId, u64)>>;
-    /// What nodes lack that this core knows of, and that is not kept for them.
+    /// Returns the gaps known to this core: writes that nodes are missing and that have no hints.
     fn gaps(&self) -> GapClocks;
-    /// Keeps the bytes of batches for all other owners of their shards; durable when it answers.
+    /// Stores encoded batches as hints for all other owners of their shards. The hints are durable on
+    /// success.
     fn keep_for_others(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
     fn count_senders(&self, begin: bool) -> Vec<SenderCount>;
     fn tagged_stats(&self) -> Vec<TaggedStats>;
     fn statement_stats(&self) -> Vec<StatementStats>;
     fn remembered(&self, since_ms: i64) -> Remembered;
-    /// Lines for a database were refused on another core. Without a way in for long bodies there is nothing to do.
+    /// Called when another core rejected lines for a database. Does nothing unless this core streams large
+    /// request bodies.
     fn watch_rejects(&self, _database: &str) {}
     fn keep_rejects(&self, rejects: Vec<(DatabaseId, Reject)>);
     fn rejects(&self, database: String) -> LocalFuture<Result<Vec<Reject>>>;
 }
 
-/// Never waits for anything but the mailbox.
+/// Dispatches incoming messages. Never waits for anything except the mailbox.
 pub(super) async fn drain<D: Disk>(
     mailbox: flume::Receiver<Message>,
     server: Rc<Server<D>>,
@@ -110,10 +115,10 @@ pub(super) async fn drain<D: Disk>(
     }
 }
 
-/// A merge that takes longer tells how far it is, this often.
+/// Interval between progress logs of a long compaction.
 const MERGE_TOLD_EVERY_NS: u64 = 10_000_000_000;
 
-/// Says now and then how far a long merge is.
+/// Periodically logs the progress of a long compaction.
 #[derive(Default)]
 struct MergeWatch {
     shard: Option<ShardId>,
@@ -136,14 +141,14 @@ impl MergeWatch {
     }
 }
 
-/// The steps of background work, one after the other.
+/// Runs background steps one at a time until the store closes.
 pub(super) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
     let mut watch = MergeWatch::default();
     loop {
         log_field_damages(&store);
         store.take_removal_notices().into_iter().for_each(log_removal_notice);
         while let Some(error) = store.take_scrub_damage() {
-            tracing::error!(%error, "reading the files again: damage");
+            tracing::error!(%error, "scrub found corruption");
         }
         let now_ns = runtime.monotonic_ns();
         match store.background_step(now_ns, BACKGROUND_STEP_BYTES).await {
@@ -164,15 +169,16 @@ pub(super) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
     }
 }
 
-/// A disk that has failed one core is trusted by none: what one writes may be what another needs.
+/// Makes all cores read-only once this core's store fails, because they share the disk and depend on each
+/// other's writes.
 pub(super) async fn spread_refusal<D: Disk>(store: Store<D>, cores: Cores) {
     let reason = store.refused().await;
-    tracing::error!(%reason, core = cores.this(), "no more writes are taken, reads go on; restart to write again");
+    tracing::error!(%reason, core = cores.this(), "storage is now read-only; restart the node to accept writes again");
     cores.ask_others(|| CoreRequest::Refuse(reason.clone())).await;
 }
 
-/// On core 0: whatever is decided, by this node or another, all cores have it, one state after the other; and what is gone with
-/// it is removed. No asker can end this half way.
+/// Installs each committed metadata version on all cores, in order, and removes dropped shards. Runs as its
+/// own task on core 0, so that a cancelled caller cannot interrupt it.
 pub(super) async fn follow_catalogue<D: Disk>(server: Rc<Server<D>>, applied: flume::Receiver<Applied>) {
     while let Ok(Applied { mut data, mut dropped_shards }) = applied.recv_async().await {
         for newer in applied.drain() {
@@ -191,17 +197,17 @@ pub(super) async fn follow_catalogue<D: Disk>(server: Rc<Server<D>>, applied: fl
     }
 }
 
-/// Answers what a core is asked.
+/// Serves the requests addressed to one core.
 pub struct Server<D: Disk> {
     store: Store<D>,
     cores: Cores,
-    /// On core 0.
+    /// Set only on core 0.
     meta: Option<MetaStore>,
     services: Rc<dyn NodeServices>,
     contents: RefCell<contents::Contents>,
-    /// When it was last looked how many values were written, how many, and whether they came fast.
+    /// The last write rate sample: its time, the total of values written, and whether the core was busy.
     written: Cell<(u64, u64, bool)>,
-    /// See [`Debts::taken`].
+    /// See [`PendingReplication::received`].
     taken: RefCell<BTreeMap<NodeId, u64>>,
 }
 
@@ -228,7 +234,7 @@ impl<D: Disk> Local for Rc<Server<D>> {
     ) -> LocalFuture<()> {
         let server = Rc::clone(self);
         Box::pin(async move {
-            // Ends as soon as the asker has dropped its stream.
+            // Stops as soon as the caller drops its stream.
             until_cancelled(server.send_pieces(request, pieces), cancel).await;
         })
     }
@@ -251,7 +257,7 @@ impl<D: Disk> Server<D> {
 
     async fn answer(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         let reply = self.reply_to(request).await;
-        // Whoever sees the reply sees the number too.
+        // Publish before replying, so that a caller that sees the reply also sees the new counter.
         self.cores.note_schema_changes(self.store.schema_changes());
         reply
     }
@@ -339,7 +345,7 @@ impl<D: Disk> Server<D> {
                 .and_modify(|clock| *clock = version.0.max(*clock))
                 .or_insert(version.0);
             let unknown = self.store.unknown_fields(write.group, &write.batch);
-            // A late batch, such as a hint, must not bring back the types that a delete has freed.
+            // A late batch, such as a hint, must not restore field types that a delete has freed.
             if unknown.is_empty() || write.batch.is_checked() && self.store.may_be_deleted(write) {
                 continue;
             }
@@ -347,12 +353,14 @@ impl<D: Disk> Server<D> {
                 self.register_fields(write.group, &asked).await?;
             }
         }
-        // A full pool has as long as a write may take to get room by snapshots; then the store itself refuses.
+        // If the write pool is full, wait up to the write timeout for snapshots to free memory. After that,
+        // the store rejects the write.
         self.cores.runtime().timeout(self.cores.0.write_timeout, self.store.write_room(&writes)).await;
         self.store.write(writes, self.now_ns()).await
     }
 
-    /// Registers fields with the group's registrar core. Returns the types that hold, which this core caches.
+    /// Registers fields with the shard group's type authority core. Caches and returns their authoritative
+    /// types.
     async fn register_fields(
         &self,
         group: ShardGroupId,
@@ -367,13 +375,13 @@ impl<D: Disk> Server<D> {
     async fn drop_shards(&self, shards: Vec<ShardRef>) -> Result<()> {
         let mut outcome = Ok(());
         for shard in shards {
-            // An error must not keep the other shards alive.
+            // Keep dropping the remaining shards after an error.
             outcome = outcome.and(self.store.drop_shard(shard).await);
         }
         outcome
     }
 
-    /// Has a command decided, and answers once every core has the state it was decided in; and every node that keeps up.
+    /// Commits a command. Returns once all local cores and all up-to-date nodes have applied it.
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
         let unavailable = |error: Error| MetaError::Unavailable(error.to_string());
         let meta = self.meta.as_ref().ok_or_else(|| unavailable(Error::Closed))?;
@@ -401,16 +409,17 @@ impl<D: Disk> Server<D> {
         self.cores.runtime().timeout(CATCH_UP_MAX, caught_up).await;
     }
 
-    /// Gives a newer state to all cores, this one last: what it has, all have.
+    /// Installs newer metadata on all cores. This core goes last, so that every core has any version visible
+    /// here.
     async fn install(&self, data: Arc<Data>) {
         self.cores.ask_others(|| CoreRequest::Install(Arc::clone(&data))).await;
         self.take_over(data);
     }
 
-    /// This core has a newer catalogue.
+    /// Installs newer metadata on this core.
     fn take_over(&self, data: Arc<Data>) {
         if data.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
-            // From now on others send writes, and some of them late.
+            // Other nodes can now send writes, and some may arrive out of order.
             self.store.set_mark(0);
         }
         self.follow_owners(&data);
@@ -440,7 +449,7 @@ impl<D: Disk> Server<D> {
         self.written.get().2
     }
 
-    /// Shards that this node is to have and lacks older rows of.
+    /// Passes the store the shards that this node is joining and whose older rows it does not have yet.
     pub(super) fn follow_owners(&self, data: &Data) {
         let joining = data.shards_of(NodeId(self.cores.node()));
         let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);
@@ -448,7 +457,8 @@ impl<D: Disk> Server<D> {
         self.store.set_joining(joining);
     }
 
-    /// Where others have all of a shard, damage is mended with a copy of theirs: this node's own goes, and it gets another one.
+    /// Drops this node's replica of each corrupt shard that has a reachable, up-to-date replica elsewhere, so
+    /// that the shard is copied again.
     fn give_up_damaged(&self, lag: &Lag) {
         let (data, this) = (self.cores.view().current(), NodeId(self.cores.node()));
         let is_silent = |node: NodeId| lag.silent.iter().any(|(silent, _)| *silent == node);
@@ -460,11 +470,11 @@ impl<D: Disk> Server<D> {
             }
             tracing::warn!(
                 shard = shard.0,
-                "damaged files: this node's copy is given up, and made anew from another one"
+                "shard has corrupt files; dropping the local replica and copying it from another node"
             );
             let cores = self.cores.clone();
             self.cores.runtime().spawn(Priority::Background, async move {
-                // Who reads the damage again tries again.
+                // If this fails, the next read of the corrupt data triggers a retry.
                 let _ = cores.propose(Command::GiveUpCopy { group, shard, node: this }).await;
             });
         }
@@ -485,7 +495,7 @@ impl<D: Disk> Server<D> {
             let (cores, gone) = (self.cores.clone(), gone.clone());
             self.cores.runtime().spawn(Priority::Background, async move {
                 if let Err(error) = cores.ask(core, CoreRequest::DropShards(gone)).await {
-                    tracing::warn!(%error, core, "dropped shards stay on disk until the next start");
+                    tracing::warn!(%error, core, "failed to remove dropped shards; will retry at the next startup");
                 }
             });
         }
@@ -514,7 +524,7 @@ impl<D: Disk> Server<D> {
         Ok(Box::new(Scan::<D>::start(views, request, Some(reservation)).await?))
     }
 
-    /// Sends a scan's chunks on, many small ones at once.
+    /// Runs a scan and sends its chunks in batches, followed by the error if it fails.
     async fn send_pieces(&self, request: ScanRequest, pieces: flume::Sender<Result<ScanPiece>>) {
         let failed = match self.scan_into(request, &pieces).await {
             Ok(()) => return,
@@ -528,7 +538,7 @@ impl<D: Disk> Server<D> {
         loop {
             let piece = next_piece(&mut *scan).await?;
             if piece.is_last {
-                // Whoever has the last chunk finds the memory of the scan free.
+                // Free the scan's memory before the consumer receives the last chunk.
                 drop(scan);
                 let _ = pieces.send_async(Ok(piece)).await;
                 return Ok(());

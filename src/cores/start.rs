@@ -1,10 +1,11 @@
-//! The start of a core: open the store, hand over what a former core left; and its end.
+//! Startup and shutdown of a core.
 //!
-//! 1. Core 0 says with what catalogue all begin.
-//! 2. Every core opens its store; entries of its WALs that belong to other cores go to them; what is left of dropped
-//!    shards is removed. Nobody serves before all have done so ([`Checkpoint`]).
-//! 3. What it does then is told in [`super::serve`].
-//! 4. The end: nothing new is taken, what was acknowledged is durable already, caches are written to files.
+//! 1. Core 0 sends the initial metadata to all cores.
+//! 2. Each core opens its store, forwards WAL entries that now belong to other cores, and removes the remains
+//!    of dropped shards. No core serves clients until all have finished ([`StartupBarrier`]).
+//! 3. The core runs as described in [`super::serve`].
+//! 4. At shutdown, the core stops accepting work and flushes its caches. Acknowledged writes are already
+//!    durable.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -28,18 +29,18 @@ use super::{CoreRequest, Cores, Lag, MeshEnd};
 use crate::meta::{Data, MetaStore, View};
 use crate::runtime::{Gauges, Priority, Runtime};
 
-/// What a core is made of; travels to its thread.
+/// Everything needed to start a core. Sent to the core's thread.
 pub struct CoreSetup {
     pub end: MeshEnd,
     pub write_timeout: Duration,
     pub store: StoreSetup,
-    /// Core 0 sends here with what to begin, to every core.
+    /// Distributes the initial metadata from core 0 to all cores.
     pub catalogue: CatalogueExchange,
     pub checkpoint: Checkpoint,
     pub replayed: ReplayGauges,
 }
 
-/// How far the reading of the WALs is, in bytes per core; the control thread shows it.
+/// WAL replay progress in bytes per core, reported by the control thread.
 #[derive(Clone)]
 pub struct ReplayGauges {
     pub read: Gauges,
@@ -51,7 +52,7 @@ impl ReplayGauges {
         Self { read: Gauges::new(cores), total: Gauges::new(cores) }
     }
 
-    /// What one core's store calls while it reads.
+    /// Returns the progress callback for one core's store.
     fn of_core(self, core: usize) -> impl Fn(u64, Progress) {
         let told = RefCell::new(hashbrown::HashMap::<u64, (u64, u64)>::new());
         move |wal_id, progress| {
@@ -64,31 +65,31 @@ impl ReplayGauges {
     }
 }
 
-/// With what every core of the node begins.
+/// The initial state of every core of the node.
 #[derive(Clone)]
 pub struct Beginning {
     pub node: NodeId,
     pub data: Arc<Data>,
-    /// Nobody knows a newer catalogue. An older one takes nothing away.
+    /// Whether `data` is known to be the latest metadata. Shards are never removed based on stale metadata.
     pub is_current: bool,
 }
 
-/// Where that comes from.
+/// The channels that distribute the [`InitialState`].
 pub struct CatalogueExchange {
     pub senders: Vec<flume::Sender<Beginning>>,
     pub receiver: flume::Receiver<Beginning>,
 }
 
-/// The options of a store that do not depend on the catalogue.
+/// The store options that do not depend on cluster metadata.
 #[derive(Debug, Clone)]
 pub struct StoreSetup {
     /// The WAL this core writes.
     pub wal_id: u64,
-    /// The WALs it reads at start.
+    /// The WALs that this core replays at startup.
     pub wal_ids_replayed: Vec<u64>,
-    /// Its share of the process's memory.
+    /// This core's share of the process's memory.
     pub bytes: u64,
-    /// Its caches may not take more, whatever its share is.
+    /// Limit on this core's caches, regardless of its memory share.
     pub cache_bytes_max: u64,
     pub cache_snapshot_bytes: u64,
     pub cache_cold_ns: u64,
@@ -100,19 +101,19 @@ pub struct StoreSetup {
     pub scrub_interval_ns: u64,
 }
 
-/// Where all cores wait for the slowest.
+/// A barrier at which each core waits for all others.
 pub struct Checkpoint {
     arrived: flume::Sender<Result<usize, String>>,
     go: flume::Receiver<()>,
 }
 
-/// The control thread's side of [`Checkpoint`].
+/// The control thread's side of [`StartupBarrier`].
 pub struct Gate {
     arrivals: flume::Receiver<Result<usize, String>>,
     go: Vec<flume::Sender<()>>,
 }
 
-/// A gate for `cores` cores, and the checkpoint of each.
+/// Creates the controller and one barrier handle per core.
 pub fn checkpoints(cores: usize) -> (Gate, Vec<Checkpoint>) {
     let (arrived, arrivals) = flume::unbounded();
     let (go, waiting): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
@@ -121,26 +122,26 @@ pub fn checkpoints(cores: usize) -> (Gate, Vec<Checkpoint>) {
 }
 
 impl Gate {
-    /// Waits until every core has arrived and lets them go on. The error is that of a core that will not.
+    /// Waits for all cores to arrive, then releases them. Returns the error of a core that failed first.
     pub async fn open_once(&self) -> Result<(), String> {
         for _ in &self.go {
-            self.arrivals.recv_async().await.map_err(|_| "a core ended early".to_owned())??;
+            self.arrivals.recv_async().await.map_err(|_| "a core exited unexpectedly".to_owned())??;
         }
         for go in &self.go {
-            go.send(()).map_err(|_| "a core ended early".to_owned())?;
+            go.send(()).map_err(|_| "a core exited unexpectedly".to_owned())?;
         }
         Ok(())
     }
 }
 
 impl Checkpoint {
-    /// Waits for all others. Fails when one of them is gone.
+    /// Waits for all other cores. Fails if one of them has exited.
     pub async fn pass(&self, core: usize) -> Result<()> {
         self.arrived.send(Ok(core)).map_err(|_| Error::Closed)?;
         self.go.recv_async().await.map_err(|_| Error::Closed)
     }
 
-    /// Tells the control thread that this core will not arrive.
+    /// Returns a callback that reports this core's failure to the control thread.
     pub fn failed(&self) -> impl FnOnce(&str) + use<> {
         let arrived = self.arrived.clone();
         move |error| {
@@ -154,13 +155,14 @@ pub struct Core<D: Disk> {
     pub cores: Cores,
     store: Store<D>,
     runtime: Runtime,
-    /// Connections other cores hand over.
+    /// Connections transferred from other cores.
     pub connections: flume::Receiver<Accepted>,
     pub checkpoint: Checkpoint,
     commit_ended: flume::Receiver<()>,
 }
 
-/// Steps 1 and 2. `first` is given on core 0 alone: the catalogue, and with what to begin.
+/// Runs startup steps 1 and 2. Only core 0 passes `bootstrap`, which holds the meta store and the initial
+/// state.
 pub async fn open<D: Disk>(
     runtime: Runtime,
     disk: D,
@@ -181,7 +183,7 @@ pub async fn open<D: Disk>(
     let mut options = store_options(&cores, &data, store_setup);
     if data.nodes.len() > 1 {
         options.mark = 0;
-        // Until it has heard of the others what it has missed.
+        // Assume that this node is stale until its peers report which writes it missed.
         cores.set_lag(Lag {
             behind: vec![node],
             returning: vec![node],
@@ -212,7 +214,7 @@ pub async fn open<D: Disk>(
     let (handed, connections) = flume::unbounded();
     runtime.spawn(Priority::Control, drain(end.receiver, server, runtime.clone(), handed));
 
-    // Everybody drains: what was left by former cores can be delivered.
+    // Once all cores drain their mailboxes, WAL entries can be forwarded between them.
     checkpoint.pass(end.core).await?;
     deliver_foreign(&cores, &store, foreign).await?;
     if is_current {
@@ -226,16 +228,16 @@ pub async fn open<D: Disk>(
 }
 
 impl<D: Disk> Core<D> {
-    /// Memory of this core for queries.
+    /// Returns this core's query memory limit in bytes.
     pub fn query_bytes(&self) -> u64 {
         self.store.pools().query.max()
     }
 
-    /// Step 4. Everything that writes has ended before.
+    /// Shuts the core down (step 4). All writers must have stopped.
     pub async fn close(self, time_max: Duration) -> Result<()> {
         let closed = self.runtime.timeout(time_max, self.store.close(true)).await;
         let _ = self.runtime.timeout(time_max, self.commit_ended.recv_async()).await;
-        // Not finished in time is no loss: a start replays.
+        // A timeout loses no data, because the next startup replays the WAL.
         closed.unwrap_or(Ok(()))
     }
 }
@@ -257,7 +259,7 @@ fn store_options(cores: &Cores, data: &Data, setup: StoreSetup) -> StoreOptions 
         placement: Rc::new(move |shard| match placements.get(&shard.shard) {
             Some(core) if *core == this => Placement::Here,
             Some(_) => Placement::Elsewhere,
-            // Its rows were acknowledged: a catalogue that is behind says nothing about them.
+            // The metadata is too old to know this shard, and its rows were acknowledged, so keep them.
             None if shard.shard > last_shard => Placement::Unknown,
             None => Placement::Gone,
         }),
@@ -281,26 +283,32 @@ async fn deliver_foreign<D: Disk>(cores: &Cores, store: &Store<D>, foreign: Vec<
     let placements = cores.placements(&cores.view().current());
     let mut by_core: Vec<Vec<ForeignEntry>> = (0..cores.count()).map(|_| Vec::new()).collect();
     for entry in foreign {
-        // Of a shard the catalogue does not know yet, any core keeps the rows, but only one.
+        // If the metadata does not know the shard yet, any core can hold its rows, provided all choose the
+        // same one.
         let any = || (entry.shard.shard.0 % cores.count() as u64) as usize;
         let core = placements.get(&entry.shard.shard).copied().unwrap_or_else(any);
         by_core[core].push(entry);
     }
     for (core, entries) in by_core.into_iter().enumerate() {
         if !entries.is_empty() {
-            tracing::info!(core, entries = entries.len(), "handing over WAL entries of another core");
+            tracing::info!(
+                core,
+                entries = entries.len(),
+                "forwarding WAL entries to the core that owns their shards"
+            );
             cores.ask(core, CoreRequest::Adopt(entries)).await?;
         }
     }
     store.release_foreign().await
 }
 
-/// Removes what is left of shards that were dropped, or that `node` has no part in any more.
+/// Removes the remains of shards that were dropped or that `node` no longer owns.
 async fn sweep<D: Disk>(store: &Store<D>, data: &Data, node: NodeId) -> Result<()> {
     if data.databases.is_empty() || data.node(node).is_none() {
         if store.has_data().await? {
             tracing::error!(
-                "there is data on the disk, but the catalogue knows no database or not this node: nothing is removed"
+                "found data on disk, but the cluster metadata has no databases or does not list \
+                 this node; keeping all data"
             );
         }
         return Ok(());
@@ -314,8 +322,8 @@ async fn sweep<D: Disk>(store: &Store<D>, data: &Data, node: NodeId) -> Result<(
         live.groups.entry(group.id).or_default().push(shard.id);
     }
     let swept = store.sweep(&live).await?;
-    for folder in swept.removed {
-        tracing::info!(folder, "removed what was left of a dropped shard");
+    for directory in swept.removed {
+        tracing::info!(directory, "removed the remains of a dropped shard");
     }
     for directory in swept.foreign {
         log_removal_notice(RemovalNotice::ForeignFiles { directory });
@@ -323,33 +331,35 @@ async fn sweep<D: Disk>(store: &Store<D>, data: &Data, node: NodeId) -> Result<(
     for error in swept.failed {
         tracing::warn!(%error, "failed to remove a dropped shard; the next startup tries again");
     }
-    for folder in swept.unknown {
+    for directory in swept.unknown {
         tracing::error!(
-            folder,
-            "the catalogue does not know this folder, it is left alone; is the catalogue older?"
+            directory,
+            "directory is not in the cluster metadata and was kept; check whether the metadata is outdated"
         );
     }
     Ok(())
 }
 
-/// What the start found in the WALs. Damage is lost writes that were acknowledged: one line each.
+/// Logs the result of WAL replay. Each corruption gets its own line, because it means that acknowledged
+/// writes were lost.
 fn log_replays<D: Disk>(store: &Store<D>) {
     for ReplayedWal { wal_id, report } in store.replays() {
         let ReplayReport { damages, damages_unlisted, torn, records, segments } = report;
-        tracing::info!(wal_id, records, segments, "WAL read");
+        tracing::info!(wal_id, records, segments, "replayed WAL");
         if let Some((file, offset)) = torn {
             tracing::info!(
                 file,
                 offset,
-                "the last record is cut: a write under way when the server stopped, not acknowledged"
+                "the last WAL record is incomplete; this write was in progress when the server \
+                 stopped and was not acknowledged"
             );
         }
         for Damage { file, offset, sequences, what } in damages {
             let lost = sequences.end.saturating_sub(sequences.start);
-            tracing::error!(file, offset, what, lost, "WAL damaged");
+            tracing::error!(file, offset, what, lost, "WAL is corrupt; acknowledged writes were lost");
         }
         if damages_unlisted > 0 {
-            tracing::error!(wal_id, damages_unlisted, "WAL damaged in more places than are listed");
+            tracing::error!(wal_id, damages_unlisted, "WAL has more corrupt regions than were logged");
         }
     }
 }
@@ -368,9 +378,9 @@ pub fn log_removal_notice(notice: RemovalNotice) {
     }
 }
 
-/// Field types that are lost: what they were may be decided otherwise now.
+/// Logs corruption in the field type journal. The affected fields may be registered again with other types.
 pub fn log_field_damages<D: Disk>(store: &Store<D>) {
     for Damage { file, offset, what, .. } in store.take_damages() {
-        tracing::error!(file, offset, what, "journal of field types damaged: some types are forgotten");
+        tracing::error!(file, offset, what, "field type journal is corrupt; some field types were lost");
     }
 }

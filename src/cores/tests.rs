@@ -11,7 +11,7 @@ use super::calls::tests::Tasks;
 use super::*;
 use crate::meta::Command;
 
-/// A core that works on each request until it is told to end.
+/// A handler that blocks each request until `resumed` receives a message.
 struct Slow {
     goes_on: flume::Receiver<()>,
     is_done: Rc<Cell<bool>>,
@@ -45,7 +45,7 @@ impl Local for Slow {
     }
 }
 
-/// Core 0 of two, and the mailbox of the other.
+/// Returns the handle of core 0 and the mailbox of core 1.
 fn first_of_two(tasks: &Rc<Tasks>) -> (Cores, flume::Receiver<Message>) {
     let mut ends = MeshEnd::of_all(2);
     let other = ends.pop().expect("two cores").receiver;
@@ -53,7 +53,7 @@ fn first_of_two(tasks: &Rc<Tasks>) -> (Cores, flume::Receiver<Message>) {
     (Cores::new(&ends[0], runtime, View::default(), 1, Duration::from_secs(10)), other)
 }
 
-/// Data that takes so much of what may be under way to another core.
+/// Returns a request that needs about `bytes` of mailbox credit.
 fn data_of(bytes: u64) -> CoreRequest {
     let shard = ShardRef { shard: ShardId(1), group: ShardGroupId(1) };
     CoreRequest::Adopt(vec![ForeignEntry {
@@ -75,8 +75,8 @@ fn a_change_on_the_own_core_runs_to_its_end_without_its_asker() {
     let mut asking = Box::pin(cores.call(0, CoreRequest::Propose(Command::Found { cluster_id: 1 })));
     assert!(block_on(poll_once(&mut asking)).is_none());
     drop(asking);
-    go_on.send(()).expect("it waits");
-    let rest = tasks.take().pop().expect("what is left of it is a task");
+    go_on.send(()).expect("the request is waiting");
+    let rest = tasks.take().pop().expect("the unfinished request was spawned as a task");
     block_on(rest);
     assert!(is_done.get());
 }
@@ -96,7 +96,7 @@ fn a_word_about_the_catalogue_passes_writes_that_wait_for_room() {
     ] {
         let mut asking = Box::pin(cores.call(1, small));
         assert!(block_on(poll_once(&mut asking)).is_none());
-        assert_eq!(other.drain().count(), 1, "it is there at once");
+        assert_eq!(other.drain().count(), 1, "the request must be delivered immediately");
     }
 }
 
@@ -111,5 +111,5 @@ fn a_small_write_does_not_pass_a_large_one_that_waits_for_room() {
     for write in &mut writes {
         assert!(block_on(poll_once(write)).is_none());
     }
-    assert_eq!(other.drain().count(), 1, "the two others wait, one behind the other");
+    assert_eq!(other.drain().count(), 1, "the other two writes must wait in order");
 }

@@ -1,4 +1,5 @@
-//! What was given a version and is not yet where it belongs. From it follows what may still come to a node.
+//! Tracks versioned writes that have not reached all their replicas. Replication watermarks are derived from
+//! this state.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,34 +8,34 @@ use std::rc::Rc;
 use tidemark_engine::coded_struct;
 use tidemark_engine::model::{NodeId, Version};
 
-/// One core's writes and deletes that are on their way; cheap to clone.
+/// One core's in-flight writes and deletes. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct UnderWay(Rc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// By node, the clocks of their versions, each with a number of its own.
+    /// The in-flight HLC timestamps per destination node, each paired with a unique id.
     clocks: RefCell<BTreeMap<NodeId, BTreeSet<(u64, u64)>>>,
     next: Cell<u64>,
 }
 
 impl UnderWay {
-    /// Something with this version is on its way to a node until the answer is dropped. Said in the moment in which the
-    /// version is given, or it could be overlooked.
+    /// Marks a version as in flight to `node` until the guard is dropped. Call this without yielding after
+    /// the version is issued, or the watermark could pass it.
     pub fn begin(&self, node: NodeId, (clock, _): Version) -> OnItsWay {
         let entry = (clock, self.0.next.replace(self.0.next.get() + 1));
         self.0.clocks.borrow_mut().entry(node).or_default().insert(entry);
         OnItsWay { of: self.clone(), node, entry }
     }
 
-    /// By node, the least clock of all that is on its way there.
+    /// Returns the oldest in-flight HLC timestamp per destination node.
     pub fn oldest(&self) -> BTreeMap<NodeId, u64> {
         let clocks = self.0.clocks.borrow();
         clocks.iter().filter_map(|(node, clocks)| Some((*node, clocks.first()?.0))).collect()
     }
 }
 
-/// See [`UnderWay::begin`].
+/// See [`InFlightWrites::begin`].
 pub struct OnItsWay {
     of: UnderWay,
     node: NodeId,
@@ -49,28 +50,30 @@ impl Drop for OnItsWay {
     }
 }
 
-/// What a core owes the nodes.
+/// The writes that a core still has to deliver to each node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Debts {
-    /// Whatever it gives a version from now on has a greater clock.
+    /// All versions that the core issues later have a greater HLC timestamp.
     pub clock: u64,
-    /// All of lesser clocks that it was giving to others is with them, or kept for them.
+    /// All of the core's writes with a lower timestamp are replicated or hinted.
     pub settled: u64,
-    /// By node, the least clock of what is to come to it from here.
+    /// The oldest undelivered timestamp per destination node.
     pub owed: BTreeMap<NodeId, u64>,
-    /// By node, the greatest clock of what came here from it.
+    /// The newest timestamp received from each node.
     pub taken: BTreeMap<NodeId, u64>,
     pub gaps: GapClocks,
-    /// It takes so much that the next file is near: a mark that comes soon saves that its versions.
+    /// Whether the core will write a file soon. If the watermark advances first, that file need not store
+    /// versions.
     pub is_busy: bool,
 }
 
-/// What nodes lack that is not kept for them any more: they fetch it from other owners.
+/// The writes that nodes are missing and that no longer have hints. Those nodes fetch them from other
+/// replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GapClocks {
-    /// By node, the least clock of it.
+    /// The oldest missing HLC timestamp per node.
     pub since: Vec<(NodeId, u64)>,
-    /// Versions are needed from this clock on, to tell what is newer.
+    /// Versions must be retained from this timestamp on, so that repair can identify the newer rows.
     pub versions_from: Option<u64>,
 }
 
@@ -96,7 +99,7 @@ impl GapClocks {
 }
 
 impl Debts {
-    /// Those of several cores together.
+    /// Combines the state of two cores.
     pub fn and(mut self, other: Self) -> Self {
         self.clock = self.clock.min(other.clock);
         self.settled = self.settled.min(other.settled);
@@ -118,50 +121,54 @@ impl Debts {
     }
 }
 
-/// How far nodes are, as this one last heard.
+/// The cluster's replication progress, as last reported to this node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lag {
-    /// All that has a lesser clock and belongs here is here.
+    /// This node has received all its writes with a lower HLC timestamp.
     pub mark: u64,
-    /// Somebody leads, as far as this node can tell: it is not cut off from most others.
+    /// Whether this node knows a leader, which implies that it is not in a minority partition.
     pub has_leader: bool,
-    /// Nodes that lack something for longer than a moment.
+    /// Nodes that have been missing writes for more than a moment.
     pub behind: Vec<NodeId>,
-    /// Those that were away and may lack all that came since; others may lack what another node was giving when it ended.
+    /// Nodes that were down and may be missing every write since. Other lagging nodes miss at most the writes
+    /// that were in flight when a coordinator stopped.
     pub returning: Vec<NodeId>,
-    /// The index of the catalogue that all know who are there.
+    /// The metadata index that all reachable nodes have applied.
     pub known_index: u64,
-    /// The one that all know, also those that are away.
+    /// The metadata index that all nodes have applied, including unreachable ones.
     pub common_index: u64,
-    /// The newest that anybody knows.
+    /// The highest metadata index on any node.
     pub newest_index: u64,
-    /// Most others may go on without this node hearing of it.
+    /// Whether a majority may be making progress without this node.
     pub is_cut_off: bool,
-    /// Until when all this may be believed, by this machine's clock. `None`: there is nobody to hear of.
+    /// When this information expires, in local time. `None` if there are no other nodes.
     pub valid_until_ns: Option<u64>,
-    /// Nodes that are behind, as this one was told by who owes it to them, each with the clock of the oldest thing it lacks.
+    /// Lagging nodes, as reported by the nodes that hold their pending writes, each with its oldest missing
+    /// timestamp.
     pub lacking: Vec<(NodeId, u64)>,
-    /// Nodes that are not heard, and since when by this machine's clock, ns.
+    /// Unreachable nodes, each with the local time in nanoseconds since which it has been unreachable.
     pub silent: Vec<(NodeId, u64)>,
-    /// What others gave lesser clocks than this is with all its owners, as far as it came here.
+    /// Every write that this node received from others with a lower timestamp has reached all its owners.
     pub settled: u64,
-    /// Silent nodes that `settled` leaves out, as long as nothing comes of them that has this clock or a greater one.
+    /// Unreachable nodes that `settled` ignores, until a write with the given timestamp or a later one
+    /// arrives from them.
     pub dormant: Vec<(NodeId, u64)>,
-    /// All of lesser clocks is here that others send by themselves; what they gave up is not.
+    /// All writes with a lower timestamp have arrived here, except those whose hints were dropped.
     pub arrived: u64,
-    /// The same of every node, as it was last heard.
+    /// The last reported value of `arrived` for each node.
     pub arrived_at: Vec<(NodeId, u64)>,
 }
 
 impl Lag {
-    /// The most that [`lack_of`](Self::lack_of) says.
+    /// The maximum value of [`staleness_of`](Self::staleness_of).
     pub const RETURNING: u64 = 2;
 
     pub fn is_behind(&self, node: NodeId) -> bool {
         self.behind.contains(&node)
     }
 
-    /// How much a node may lack, in order: nothing, a few last writes, all that came while it was away.
+    /// Ranks how stale a node may be: 0 if it is up to date, 1 if it may miss a few recent writes, and 2 if
+    /// it may miss all writes from its downtime.
     pub fn lack_of(&self, node: NodeId) -> u64 {
         u64::from(self.is_behind(node)) * (1 + u64::from(self.returning.contains(&node)))
     }

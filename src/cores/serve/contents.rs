@@ -1,4 +1,4 @@
-//! The contents of shards, to be compared with those of their other owners. They are read slowly, one after the other.
+//! Computes shard digests for anti-entropy. Digests are throttled and computed one at a time.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use tidemark_engine::{Error, Result};
 use super::Server;
 use crate::runtime::Priority;
 
-/// So many times as long as a step took is waited behind it: a hundredth of a core.
+/// After each step, sleep this many times its duration. This limits digests to 1% of a core.
 const PAUSE: u32 = 99;
 
-/// What a node says of the content of a shard.
+/// The state of a shard's digest on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContentNow {
-    /// It is being read.
+    /// The digest is not computed yet.
     Unread,
-    /// There is none to be compared: something was written or deleted, and is not merged yet.
+    /// The shard has no comparable digest, because it has writes or deletes that are not compacted yet.
     Open,
     Read(Content),
 }
@@ -44,16 +44,17 @@ impl Coded for ContentNow {
             0 => Self::Unread,
             1 => Self::Open,
             2 => Self::Read(Coded::take(bytes)?),
-            _ => return Err(Malformed("content of a shard")),
+            _ => return Err(Malformed("shard digest")),
         })
     }
 }
 
-/// Of the shards that were asked for and not told yet.
+/// Digests that were requested and have not been returned yet.
 pub type Contents = HashMap<ShardId, Result<ContentNow>>;
 
 impl<D: Disk> Server<D> {
-    /// What was read goes with the answer: the next question has it read anew.
+    /// Returns a shard's digest, or starts computing it if no other is in progress. A result is returned only
+    /// once; the next request recomputes it.
     pub(super) fn content(self: &Rc<Self>, shard: ShardRef) -> Result<ContentNow> {
         let mut contents = self.contents.borrow_mut();
         match contents.get(&shard.shard) {

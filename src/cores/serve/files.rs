@@ -1,4 +1,4 @@
-//! Whole files for the shards of a core, as other programs bring them.
+//! Imports and exports whole shard files on a core.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -12,35 +12,36 @@ use tidemark_engine::{Error, Result};
 
 use super::Server;
 
-/// What may be asked about files. Answers are bytes, for whoever knows the question.
+/// An operation on shard files. The response is a byte string whose encoding depends on the operation.
 pub enum FileRequest {
-    /// Writes a part of a file on its way in; `name` is its sender's.
+    /// Writes part of an incoming file. The sender chooses `name`.
     Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
-    /// All parts are here: the file becomes the oldest of its shard.
+    /// Installs a fully received file as the oldest file of its shard.
     Take { shard: ShardRef, name: u64 },
-    /// All files of another node's copy are here, under their numbers there: they become the oldest of the shard. `manifest`: as
-    /// [`List`](Self::List) gave it there.
+    /// Installs the files of another replica as the oldest files of the shard. They were sent under their
+    /// file ids on the source node, and `manifest` is that node's response to [`List`](Self::List).
     TakeCopy { shard: ShardRef, manifest: Vec<u8> },
-    /// The same for what [`ListNewer`](Self::ListNewer) gave there: they become the newest.
+    /// Installs the files from another node's [`ListNewer`](Self::ListNewer) response as the newest files of
+    /// the shard.
     TakeNewer { shard: ShardRef, manifest: Vec<u8> },
-    /// How many bytes the disk still takes.
+    /// Returns the free disk space in bytes.
     Room,
-    /// Brings all of a shard into files, and names them: they can be read for a while.
+    /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.
     List { shard: ShardRef },
-    /// Brings what has such versions into a file of its own: it can be read in the same way. `token`: another one for
-    /// each call.
+    /// Exports the rows with versions in `span` to a separate file, which stays readable for a limited time.
+    /// `token` must be unique per call.
     ListNewer { shard: ShardRef, span: Range<Version>, token: u64 },
-    /// The clock up to which all that was written has been in the shard.
+    /// Returns the HLC timestamp up to which the shard has received all writes.
     Settled { shard: ShardRef },
-    /// The core's WAL, and up to where the shard does not need it.
+    /// Returns the core's WAL id and the position up to which the shard no longer needs that WAL.
     Replayed { shard: ShardRef },
-    /// What it holds, as [`ContentNow`](super::contents::ContentNow).
+    /// Returns the shard's [`DigestStatus`](super::contents::DigestStatus).
     Content { shard: ShardRef },
-    /// Bytes of one of them.
+    /// Reads a byte range of a listed file.
     Read { shard: ShardRef, file: u64, offset: u64, length: u64 },
 }
 
-/// Bytes read at once.
+/// Maximum size of one read.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
 impl FileRequest {
@@ -106,8 +107,8 @@ impl<D: Disk> Server<D> {
         self.store.take_beneath(shard, name).await
     }
 
-    /// Verifies an incoming file and registers its fields. A field that has another type here does not keep the
-    /// file out, because its values were acknowledged once: the shard stores both types.
+    /// Verifies an incoming file and registers its fields. A type conflict does not reject the file, because
+    /// its values were already acknowledged. The shard then stores both types.
     async fn learn_fields(&self, shard: ShardRef, name: u64) -> Result<()> {
         let (fields, mut conflict) = (self.store.check_incoming(shard, name).await?, None);
         for asked in fields.chunks(FIELD_REQUEST_FIELDS_MAX) {
@@ -129,6 +130,7 @@ impl<D: Disk> Server<D> {
 }
 
 fn manifest_of(bytes: &[u8]) -> Result<Manifest> {
-    let malformed = |(_, what): (u64, &str)| Error::Invalid(format!("manifest of a copy: {what}"));
+    let malformed =
+        |(_, what): (u64, &str)| Error::Invalid(format!("invalid manifest from the source replica: {what}"));
     Manifest::from_bytes(bytes).map_err(malformed)
 }
