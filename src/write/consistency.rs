@@ -1,11 +1,12 @@
-//! When a client may be answered: how many owners of a shard must have a write durably.
+//! Consistency levels: how many replicas must store a write durably before it is acknowledged.
 
-/// As asked by the `consistency` parameter.
+/// The value of the `consistency` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// One owner, or a durable hint for one.
+    /// One replica, or a durable hint.
     Any,
-    /// As `Any`, but all owners that answer soon are waited for: what a statement wrote is then seen on every node. Clients cannot ask for it.
+    /// Like `Any`, but also waits for every replica that responds promptly, so that a statement's writes are
+    /// visible on all nodes. Internal only.
     Reachable,
     #[default]
     One,
@@ -14,7 +15,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// Reads the parameter, in any case of letters; the empty text is the default.
+    /// Parses the parameter, ignoring case. An empty string selects the default.
     pub fn from_token(token: &str) -> Option<Self> {
         Some(match token.to_ascii_lowercase().as_str() {
             "any" => Self::Any,
@@ -25,12 +26,12 @@ impl Consistency {
         })
     }
 
-    /// Whether a hint counts as its owner's answer.
+    /// Returns whether a hint counts as an acknowledgment from its replica.
     pub fn counts_hints(self) -> bool {
         matches!(self, Self::Any | Self::Reachable)
     }
 
-    /// Owners that must have answered, of `owners`.
+    /// Returns the number of acknowledgments required from `owners` replicas.
     pub fn required(self, owners: usize) -> usize {
         match self {
             Self::Any | Self::Reachable | Self::One => 1,

@@ -1,8 +1,9 @@
-//! Lines read while the rest of their body is on its way: what has just come in is in the core's cache, and need not be
-//! copied together first.
+//! Parses a request body while it is still arriving. Each chunk is parsed while it is in the CPU cache, and
+//! is not copied into one buffer first.
 //!
-//! Nothing is written before the whole body is there; a shard group that a whole line of it needs is made. Reading stops
-//! where lines would have to be written first, and where a line is cut twice; what comes after that is kept until the end.
+//! No points are written until the body is complete, but shard groups are created as complete lines need
+//! them. Streaming stops when the batches are full or when a line is still incomplete after a second chunk's
+//! first newline. The remaining input is then buffered until the end.
 
 use super::router::Router;
 use super::turns::Turn;
@@ -10,21 +11,22 @@ use super::{Backend, SLICE_BYTES, Spare, WriteError, WriteRequest, Writer, Writt
 use crate::line_protocol::{Parser, Step};
 use crate::runtime::settled::settled;
 
-/// A body on its way in. Dropped before its end, nothing of it is stored.
+/// A write whose body is still arriving. If it is dropped before `finish`, no points are stored.
 pub struct Early<'w, 'r, B: Backend> {
     writer: &'w Writer<B>,
     request: WriteRequest<'r>,
     parser: Parser,
     router: Router,
-    /// What came in and is not read: the beginning of a line, or everything since reading stopped.
+    /// Unparsed input: the start of a line, or everything received since streaming stopped.
     rest: Vec<u8>,
     is_stopped: bool,
     turn: Turn,
 }
 
 impl<B: Backend> Writer<B> {
-    /// Begins a body that comes in pieces. `None` when it has to be whole first: somebody wants its lines a second time,
-    /// its policy is not known, or many are read so already.
+    /// Starts a streaming write. Returns `None` if the body must be buffered instead: a subscription or
+    /// late-point watch needs to parse it again, the retention policy is unknown, or too many streaming
+    /// writes are active.
     pub fn begin<'w, 'r>(&'w self, request: WriteRequest<'r>) -> Option<Early<'w, 'r, B>> {
         if !self.late.is_empty() || !self.taps.is_empty() {
             return None;
@@ -40,17 +42,17 @@ impl<B: Backend> Writer<B> {
 }
 
 impl<B: Backend> Early<'_, '_, B> {
-    /// What comes in next, once it is this body's turn.
+    /// Waits for this body's turn, then awaits its next chunk.
     pub async fn next<T>(&self, piece: impl Future<Output = T>) -> T {
         self.turn.take(piece).await
     }
 
-    /// Takes the next bytes of the body.
+    /// Parses or buffers the next bytes of the body.
     pub async fn push(&mut self, mut bytes: &[u8]) {
         self.turn.note(bytes.len());
         if !self.is_stopped && !self.rest.is_empty() {
-            // The line that the last bytes began. Were it looked for further than the next newline, a text of many lines
-            // would be read anew with each of them.
+            // Complete the line that the previous chunk started. Try only up to the next newline, because a
+            // multi-line string would otherwise be parsed again for each of its lines.
             let Some(newline) = memchr::memchr(b'\n', bytes) else {
                 self.rest.extend_from_slice(bytes);
                 return;
@@ -72,14 +74,15 @@ impl<B: Backend> Early<'_, '_, B> {
         self.rest.extend_from_slice(bytes);
     }
 
-    /// Reads lines; how many bytes of them were read.
+    /// Parses lines and returns the number of bytes consumed.
     async fn read(&mut self, lines: &[u8]) -> usize {
         self.parser.begin_piece(false);
         loop {
             match self.parser.step(lines, &mut self.router, SLICE_BYTES) {
                 Step::Done => break,
                 Step::More if !self.router.is_full() => self.writer.backend.give_way().await,
-                // Were the group left until the end, the first bodies of its time would each be kept whole.
+                // Create the shard group now. Otherwise the first bodies in its time range would all be
+                // buffered in full.
                 Step::Paused if !self.router.is_full() && self.make_group().await => {}
                 Step::Paused | Step::More => {
                     self.is_stopped = true;
@@ -90,15 +93,17 @@ impl<B: Backend> Early<'_, '_, B> {
         self.parser.consumed()
     }
 
-    /// Whether the router has its group now; why not is told at the end.
+    /// Creates the shard group that the router needs and returns whether that succeeded. `finish` reports any
+    /// error.
     async fn make_group(&mut self) -> bool {
         self.writer.make_group(&self.request, &mut self.router).await.is_ok()
     }
 
-    /// The body is whole: stores every point of it that can be; durable when it answers.
+    /// Stores all valid points of the completed body. They are durable on success.
     pub async fn finish(self) -> Result<Written, WriteError> {
         let Self { writer, request, mut parser, mut router, rest, turn, .. } = self;
-        // It may be gone by now; of groups that are, the owners know.
+        // The retention policy may have been dropped since the write began. The owners detect dropped shard
+        // groups.
         writer.policy(&request)?;
         turn.pass();
         parser.begin_piece(true);
@@ -127,7 +132,7 @@ mod tests {
     }
 
     fn write_cut(writer: &Writer<Fake>, body: &[u8], cuts: &[usize]) -> Result<Written, WriteError> {
-        let mut early = writer.begin(request("")).expect("a place");
+        let mut early = writer.begin(request("")).expect("a free slot");
         let mut at = 0;
         for &cut in cuts {
             push(&mut early, &body[at..cut]);
@@ -140,7 +145,7 @@ mod tests {
     fn check(body: &[u8], cuts: &[usize]) {
         let (whole, cut) = (Writer::new(fake(0)), Writer::new(fake(0)));
         let text = || format!("{:?} cut at {cuts:?}", String::from_utf8_lossy(body));
-        // Twice: what is remembered of the first body is used in the second.
+        // Write twice, because the second body uses state cached from the first.
         for _ in 0..2 {
             let wanted = block_on(whole.write_lines(&request(""), body));
             assert_eq!(write_cut(&cut, body, cuts), wanted, "{}", text());
@@ -195,12 +200,16 @@ mod tests {
             (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, TIME + at)).collect();
         for round in 1..3 {
             let before = rows(&writer).len();
-            let mut early = writer.begin(request("")).expect("a place");
+            let mut early = writer.begin(request("")).expect("a free slot");
             let mut pieces = body.as_bytes().chunks(200_000);
-            push(&mut early, pieces.next().expect("a piece"));
+            push(&mut early, pieces.next().expect("a chunk"));
             assert_eq!(writer.backend().groups_made(), 1, "needed by the first line of round {round}");
-            assert!(early.rest.len() < 100, "read as it came: {} bytes are left", early.rest.len());
-            // The batches become too many to be held.
+            assert!(
+                early.rest.len() < 100,
+                "the chunk was not fully parsed: {} bytes are left",
+                early.rest.len()
+            );
+            // The batches fill up, which stops streaming.
             pieces.for_each(|piece| push(&mut early, piece));
             assert!(early.rest.len() > 200_000);
             assert_eq!(rows(&writer).len(), before, "sent in round {round}");
@@ -214,10 +223,11 @@ mod tests {
     fn a_body_that_is_given_up_leaves_nothing_and_its_place() {
         let writer = Writer::new(fake(0));
         for _ in 0..2 * TURNS_MAX {
-            push(&mut writer.begin(request("")).expect("a place"), b"m v=1\nm v=2\nm v=");
+            push(&mut writer.begin(request("")).expect("a place"), b"a free slot");
         }
-        let mut all: Vec<_> = (0..TURNS_MAX).map(|_| writer.begin(request("")).expect("a place")).collect();
-        assert!(writer.begin(request("")).is_none(), "more than are read at a time");
+        let mut all: Vec<_> =
+            (0..TURNS_MAX).map(|_| writer.begin(request("")).expect("a free slot")).collect();
+        assert!(writer.begin(request("")).is_none(), "the limit on streaming writes must apply");
         all.pop();
         assert!(writer.begin(request("")).is_some());
         assert!(rows(&writer).is_empty());
@@ -227,14 +237,14 @@ mod tests {
     fn a_database_dropped_meanwhile_is_not_found() {
         let writer = Writer::new(fake(0));
         block_on(writer.write_lines(&request(""), b"m v=1")).expect("written");
-        let mut early = writer.begin(request("")).expect("a place");
+        let mut early = writer.begin(request("")).expect("a free slot");
         push(&mut early, b"m v=2\n");
         writer.backend().drop_all();
-        // One line of a group there is, one of a group that can't be made any more.
+        // One line for an existing shard group, and one for a group that can no longer be created.
         push(&mut early, format!("m v=3\nm v=4 {TIME}\n").as_bytes());
-        let error = block_on(early.finish()).expect_err("gone");
+        let error = block_on(early.finish()).expect_err("the database was dropped");
         assert_eq!((error.status(), error.to_string().as_str()), (404, "database not found: \"db\""));
-        assert!(writer.begin(request("")).is_none(), "refused once its body is there");
+        assert!(writer.begin(request("")).is_none(), "an unknown database must not be streamed");
         assert_eq!(rows(&writer).len(), 1);
     }
 }

@@ -1,8 +1,8 @@
-//! Why a write was not wholly done, with the status and the text clients of InfluxDB know.
+//! Write errors, with the status codes and messages that InfluxDB clients expect.
 //!
-//! An error that may pass is a 503 with `Retry-After`, and one that never will is a 4xx, because of how
-//! Telegraf reacts. Its `influxdb` output discards a batch on any 4xx, and on any status if the text contains
-//! one of `FINAL_PHRASES`. Its `influxdb_v2` output looks at the status only: it retries a 5xx, 401, 403 or
+//! A transient error is a 503 with `Retry-After`, and a permanent one is a 4xx, because of how Telegraf
+//! reacts. Its `influxdb` output discards a batch on any 4xx, and on any status if the message contains one
+//! of `DISCARD_PHRASES`. Its `influxdb_v2` output looks at the status only: it retries a 5xx, 401, 403 or
 //! 429, splits the batch on a 413, and discards it on any other 4xx.
 
 use std::fmt;
@@ -19,9 +19,9 @@ pub enum WriteError {
     RetentionPolicyNotFound(String),
     InvalidConsistency,
     InvalidPrecision(String),
-    /// No line was a point: the texts of all lines, nothing was written.
+    /// No line could be parsed, so nothing was written. Holds the parse errors.
     Unparsable(String),
-    /// Some lines were written. `dropped` counts well-formed points that may not be stored.
+    /// Some lines were written. `dropped` counts well-formed points that were rejected.
     Partial {
         reason: String,
         dropped: u64,
@@ -29,21 +29,21 @@ pub enum WriteError {
     },
     /// A batch exceeds a fixed limit. Smaller writes may succeed.
     TooLarge(String),
-    /// Not now, as for lack of room: the same write may succeed in a while.
+    /// Temporary overload, such as a full queue. A retry may succeed soon.
     Busy(String),
-    /// The node takes no writes until somebody acts, or it is closing.
+    /// The node is shutting down, or accepts no writes until an operator intervenes.
     Refused(String),
-    /// The owners did not answer in time. The data may be there.
+    /// The replicas did not respond in time. The data may have been stored.
     Timeout,
-    /// Too few owners of a shard took the write. Those that did keep it, the others get it later.
+    /// Too few replicas accepted the write. They keep it, and the others receive it later.
     Unreached(String),
-    /// Anything else, in its own words.
+    /// Any other error, with its message.
     Failed(String),
 }
 
-/// Seconds a client is asked to wait where room is expected soon.
+/// `Retry-After` for errors that should clear soon.
 const BUSY_RETRY_SECONDS: u32 = 1;
-/// Seconds a client is asked to wait where somebody must act first.
+/// `Retry-After` for errors that need an operator.
 const REFUSED_RETRY_SECONDS: u32 = 10;
 
 /// Phrases on which Telegraf's `influxdb` output discards a batch (`plugins/outputs/influxdb/http.go`).
@@ -61,12 +61,12 @@ impl WriteError {
         Self::Unreached("write failed: too few replicas responded for the consistency level".to_owned())
     }
 
-    /// Sent again, the points go by a newer catalogue.
+    /// Returns a retryable error, because a retry is routed with newer metadata.
     pub(super) fn shard_dropped() -> Self {
         Self::Busy("write failed: the shard was dropped".to_owned())
     }
 
-    /// The HTTP status.
+    /// Returns the HTTP status code.
     pub fn status(&self) -> u16 {
         match self {
             Self::DatabaseNotFound(_) => 404,
@@ -81,7 +81,7 @@ impl WriteError {
         }
     }
 
-    /// Seconds for the `Retry-After` header, where there is one.
+    /// Returns the `Retry-After` value in seconds, if the response has one.
     pub fn retry_after(&self) -> Option<u32> {
         match self {
             Self::Busy(_) | Self::Timeout | Self::Unreached(_) => Some(BUSY_RETRY_SECONDS),
@@ -91,7 +91,7 @@ impl WriteError {
     }
 }
 
-/// The text of the answer.
+/// Formats the error message of the HTTP response.
 impl fmt::Display for WriteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -145,7 +145,7 @@ impl From<MetaError> for WriteError {
 mod tests {
     use super::*;
 
-    /// Status and text, byte for byte: clients compare and grep them.
+    /// Clients match on these statuses and messages, so they must be exact.
     #[test]
     fn every_error_has_the_status_and_the_words_clients_know() {
         let check = |error: WriteError, status: u16, text: &str| {

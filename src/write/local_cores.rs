@@ -1,4 +1,4 @@
-//! This node's cores as owners of shards, and its copy of the catalogue.
+//! The write backend for this node's own cores.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use crate::meta::{Command, Data, MetaError};
 #[derive(Clone)]
 pub struct LocalCores {
     cores: Cores,
-    /// Shards per node position of new groups; 0 follows the largest node.
+    /// Shards per node in a new shard group. 0 derives the number from the largest node.
     slices: u32,
 }
 
@@ -86,7 +86,7 @@ impl Backend for LocalCores {
         self.cores.version()
     }
 
-    /// One request to each core that has a part in it.
+    /// Sends one request to each core that owns any of the shards.
     async fn write(&self, batches: Vec<Routed>, _: Consistency) -> Vec<Result<WriteOutcome, WriteError>> {
         let mut results: Vec<_> = batches.iter().map(|_| Err(WriteError::Timeout)).collect();
         let mut by_core: Vec<(usize, Vec<usize>, Vec<ShardWrite>)> = Vec::new();

@@ -1,5 +1,7 @@
-//! Which lines of a body were refused, and why: the body is read once more, after its sender has his answer, who is told of one reason
-//! only. The same for points that never were lines; they are shown as lines.
+//! Determines which lines of a write were rejected, and why.
+//!
+//! The client's response carries only one reason, so the body is parsed again afterward. Points from other
+//! protocols are checked in the same way and formatted as line protocol.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,22 +18,23 @@ use crate::line_protocol::{Flow, Parser, Point, Points, Refusal, Scratch, Sink, 
 use crate::meta::{RetentionPolicyInfo, ShardGroupInfo};
 use crate::runtime::settled::settled;
 
-/// Lines told of one body: more of them say nothing new.
+/// Limit on the lines reported per body. More would add little information.
 const LINES_MAX: usize = 1_000;
 
-/// Of a longer line its beginning is told.
+/// Longer lines are truncated to this size.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes of lines that are made of points, which share long names.
+/// Limit on the text formatted from points. Points share their names, so the text can be much larger than the
+/// input.
 const MADE_BYTES_MAX: usize = 1 << 20;
 
-/// Lines read before other tasks get their turn.
+/// Lines checked before yielding to other tasks.
 const LINES_AT_ONCE: usize = 256;
 
-/// A line that is not stored.
+/// A rejected line and the reason for its rejection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedLine {
-    /// Its first byte in the body, or its number among the points.
+    /// The line's byte offset in the body, or the point's index.
     pub at: usize,
     pub text: String,
     pub reason: String,
@@ -45,7 +48,8 @@ impl RefusedLine {
     }
 }
 
-/// Looks through the lines of a body that was refused, wholly or in part. `is_cut`: there was more of it, so its last line says nothing.
+/// Returns the rejected lines of a body. If `is_truncated` is set, the last line may be incomplete and is
+/// ignored.
 pub async fn refused_lines(
     cores: &Cores,
     request: &WriteRequest<'_>,
@@ -63,7 +67,7 @@ pub async fn refused_lines(
     while refused.len() < LINES_MAX {
         let (start, failed) = (parser.consumed(), parser.lines_failed());
         let mut line = Line::new(policy, request);
-        // A step of a byte reads one line.
+        // A budget of one byte parses exactly one line.
         let step = parser.step(body, &mut line, 1);
         let text = start..parser.consumed().min(body.len());
         if is_cut && text.end == body.len() {
@@ -86,7 +90,7 @@ pub async fn refused_lines(
     told(body, refused, &errors)
 }
 
-/// Looks through points that were refused, all or some of them.
+/// Returns the rejected points, formatted as lines.
 pub async fn refused_points(cores: &Cores, request: &WriteRequest<'_>, points: &Points) -> Vec<RefusedLine> {
     let data = cores.view().current();
     let Some(policy) = data.retention_policy(request.database, request.retention_policy) else {
@@ -112,7 +116,8 @@ pub async fn refused_points(cores: &Cores, request: &WriteRequest<'_>, points: &
     refused
 }
 
-/// Takes the reasons of bad lines from the text that is made of them: `unable to parse '<line>': <reason>` each.
+/// Builds the rejected lines. A line without a reason takes the next one from `errors`, whose entries have
+/// the form `unable to parse '<line>': <reason>`.
 fn told(body: &[u8], refused: Vec<(Range<usize>, Option<String>)>, mut errors: &str) -> Vec<RefusedLine> {
     let lines = refused.into_iter().map(|(range, reason)| {
         let at = range.start;
@@ -121,7 +126,7 @@ fn told(body: &[u8], refused: Vec<(Range<usize>, Option<String>)>, mut errors: &
         let text = text.trim_matches(['\n', '\r', ' ', '\t', '\0']);
         let reason = reason.unwrap_or_else(|| {
             let rest = errors.strip_prefix("unable to parse '").and_then(|rest| {
-                // The blanks at its end are a part of the line.
+                // The error message includes the line's trailing whitespace.
                 let rest = rest.strip_prefix(text)?.trim_start_matches([' ', '\t']);
                 rest.strip_prefix("': ")
             });
@@ -135,12 +140,12 @@ fn told(body: &[u8], refused: Vec<(Range<usize>, Option<String>)>, mut errors: &
     lines.collect()
 }
 
-/// Takes one line.
+/// A sink that validates a single line.
 struct Line<'p> {
     policy: &'p RetentionPolicyInfo,
     oldest_kept: i64,
     refusal: Option<String>,
-    /// Of a line that may be stored, unless its types are wrong.
+    /// Set if the line is valid apart from possible field type conflicts.
     fields: Option<(Arc<ShardGroupInfo>, Vec<FieldDefinition>)>,
 }
 
@@ -150,7 +155,7 @@ impl<'p> Line<'p> {
         Self { policy, oldest_kept, refusal: None, fields: None }
     }
 
-    /// Why it is not stored, if it is not.
+    /// Returns the reason if the line was rejected.
     async fn reason(self, types: &mut KnownTypes<'_>) -> Option<String> {
         if self.refusal.is_some() {
             return self.refusal;
@@ -181,7 +186,7 @@ impl Sink for Line<'_> {
     }
 }
 
-/// The types that hold, asked for once.
+/// A cache of registered field types.
 struct KnownTypes<'c> {
     cores: &'c Cores,
     known: HashMap<(u64, Vec<u8>, Vec<u8>), FieldDefinition>,
@@ -208,7 +213,7 @@ impl KnownTypes<'_> {
         })
     }
 
-    /// The write has had them decided: nothing new is registered here.
+    /// Looks up registered field types. The write has already registered the fields, so this adds none.
     async fn ask(&self, group: &ShardGroupInfo, asked: Vec<FieldDefinition>) -> Vec<FieldDefinition> {
         if group.registrar == NodeId(self.cores.node()) {
             return self.cores.register_fields(group.id, asked).await.unwrap_or_default();

@@ -1,7 +1,8 @@
-//! What was refused on its way in, for whoever looks after the server: lines that are no points, and points that may not be stored.
+//! Collects unparsable lines and rejected points for the operator.
 //!
-//! Whoever takes writes says how each went. What was refused waits here, within bounds, until a task of its own has looked through it line
-//! by line, long after the sender has his answer; core 0 keeps what it finds. One per core; ends with the writer it belongs to.
+//! Each input reports the results of its writes. Rejected writes wait in a bounded queue, and a background
+//! task checks them line by line after the client has its response. Core 0 stores the results. Each core has
+//! one collector, which lives as long as its writer.
 
 use std::cell::{Cell, OnceCell};
 use std::future::Future;
@@ -16,24 +17,24 @@ use crate::cores::{CoreRequest, Cores, Reject};
 use crate::line_protocol::{Points, Precision};
 use crate::meta::View;
 
-/// Bytes of a body that are looked through.
+/// Only this many bytes of a body are checked.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes that may wait on a core to be looked through; what is refused then is not kept.
+/// Limit on the queued bytes per core. Further rejected writes are not recorded.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// What waits takes so much beside its text.
+/// Estimated size of a queue entry, excluding its content.
 const WAITING_BYTES: usize = 512;
 
-/// Lines sent to core 0 at once, about: many small bodies need not be as many messages.
+/// Approximate number of lines per message to core 0, so that small bodies share a message.
 const LINES_SENT: usize = 1_000;
 
-/// Who sent a text. Its parts may come from several.
+/// The clients that sent a batch. Different parts may come from different clients.
 #[derive(Debug, Clone, Default)]
 pub struct Senders {
-    /// Empty: nobody has said who he is.
+    /// Empty if the client is anonymous.
     user: String,
-    /// Each from this byte on, or this point.
+    /// The byte offset or point index at which each peer's part starts.
     parts: Vec<(usize, Peer)>,
 }
 
@@ -42,7 +43,7 @@ impl Senders {
         Self { user: user.to_owned(), parts: vec![(0, peer)] }
     }
 
-    /// What is added from this position on comes from `peer`.
+    /// Records that the input from position `at` onward comes from `peer`.
     pub fn note(&mut self, at: usize, peer: Peer) {
         if self.parts.last().is_none_or(|(_, last)| *last != peer) {
             self.parts.push((at, peer));
@@ -57,14 +58,14 @@ impl Senders {
 }
 
 enum Content {
-    /// A body, and whether it is only the beginning of one.
+    /// A body, and whether it was truncated.
     Lines(Vec<u8>, bool),
     Points(Points),
-    /// Looked through already.
+    /// Lines that are already known to be rejected.
     Refused(Vec<RefusedLine>),
 }
 
-/// What is to be looked through.
+/// A rejected write that is queued for checking.
 struct Waiting {
     content: Content,
     senders: Senders,
@@ -79,7 +80,7 @@ struct Waiting {
     _place: Place,
 }
 
-/// Bytes of those that may wait, given back when it is dropped.
+/// A reservation of queue bytes, released on drop.
 struct Place(Rc<Cell<usize>>, usize);
 
 impl Drop for Place {
@@ -88,31 +89,31 @@ impl Drop for Place {
     }
 }
 
-/// See the head of this file; cheap to clone.
+/// One core's queue of rejected writes. Cheap to clone.
 #[derive(Clone)]
 pub struct Rejects {
     sender: flume::Sender<Waiting>,
     waiting: flume::Receiver<Waiting>,
     bytes: Rc<Cell<usize>>,
-    /// Set by [`Rejects::look_through`], before the core accepts writes.
+    /// Set by [`RejectCollector::run`], before the core accepts writes.
     view: Rc<OnceCell<View>>,
 }
 
 impl Default for Rejects {
     fn default() -> Self {
-        // Bounded by its bytes.
+        // `QUEUE_BYTES_MAX` bounds this channel.
         let (sender, waiting) = flume::unbounded();
         Self { sender, waiting, bytes: Rc::default(), view: Rc::default() }
     }
 }
 
-/// Whether something was refused for what it is: the same will be refused again.
+/// Returns whether a write failed because of its content, so that a retry would fail too.
 pub fn is_refusal(written: &Result<Written, WriteError>) -> bool {
     matches!(written, Err(WriteError::Unparsable(_) | WriteError::Partial { .. }))
 }
 
 impl Rejects {
-    /// Looks at how a write of lines went.
+    /// Queues a line protocol body for checking if any of it was rejected.
     pub fn note_lines(
         &self,
         request: &WriteRequest<'_>,
@@ -127,7 +128,7 @@ impl Rejects {
         }
     }
 
-    /// The same of points that never were lines.
+    /// Queues points from another protocol for checking if any were rejected.
     pub fn note_points(
         &self,
         request: &WriteRequest<'_>,
@@ -140,7 +141,7 @@ impl Rejects {
         }
     }
 
-    /// Notes texts of another protocol that are no points. The request says where they were to go.
+    /// Queues unparsable input from another protocol. `request` identifies the intended destination.
     pub fn note_texts(
         &self,
         request: &WriteRequest<'_>,
@@ -175,7 +176,7 @@ impl Rejects {
         let _ = self.sender.send(waiting);
     }
 
-    /// Looks through what waits, until nobody can add to it any more.
+    /// Checks queued writes until all clones of the collector are dropped.
     pub fn look_through(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
         self.view.get_or_init(|| cores.view().clone());
         let waiting = self.waiting.clone();
@@ -187,7 +188,7 @@ impl Rejects {
                 {
                     rejects.extend(next.look(&cores).await);
                 }
-                // A core that is gone ends the process.
+                // Ignore errors, because the process exits if a core dies.
                 let _ = cores.ask(0, CoreRequest::KeepRejects(rejects)).await;
             }
         }
@@ -195,7 +196,7 @@ impl Rejects {
 }
 
 impl Waiting {
-    /// What was refused of it.
+    /// Returns the rejected lines of this write.
     async fn look(self, cores: &Cores) -> Vec<(DatabaseId, Reject)> {
         let Some(database_id) = self.database_id else { return Vec::new() };
         let request = WriteRequest {
@@ -253,8 +254,18 @@ mod tests {
     #[test]
     fn what_waits_is_bounded_and_only_refusals_are_kept() {
         let rejects = Rejects::default();
-        rejects.note_lines(&request(""), &Ok(Written::default()), b"m v=1", || panic!("all is well"));
-        rejects.note_lines(&request(""), &Err(WriteError::Timeout), b"m v=1", || panic!("it may be stored"));
+        rejects.note_lines(
+            &request(""),
+            &Ok(Written::default()),
+            b"a successful write must not be queued",
+            || panic!("all is well"),
+        );
+        rejects.note_lines(
+            &request(""),
+            &Err(WriteError::Timeout),
+            b"a timed-out write must not be queued",
+            || panic!("it may be stored"),
+        );
         assert!(rejects.waiting.is_empty());
         let body = vec![b'x'; 3 * BODY_BYTES_MAX];
         for _ in 0..10 {

@@ -1,6 +1,7 @@
-//! Copies of what is written, for those who want it: lines with their timestamps in ns, a database and policy at a time.
+//! Copies written points to subscriptions, as line protocol with nanosecond timestamps.
 //!
-//! One per core; ends with it. Nobody waits for a taker: who does not keep up loses whole bodies, which are counted.
+//! Each core has its own taps. Writes never wait for a consumer. A slow consumer loses whole request bodies,
+//! and the lost points are counted.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -9,23 +10,23 @@ use bytes::Bytes;
 
 use crate::line_protocol::{Flow, Point, Refusal, Sink};
 
-/// The points of a body that was stored.
+/// The points of one stored request body.
 #[derive(Debug, Clone)]
 pub struct Lines {
     pub bytes: Bytes,
     pub points: u64,
 }
 
-/// Where lines of a database and policy go.
+/// A consumer of the writes to one database and retention policy.
 #[derive(Clone)]
 pub struct Tap {
     pub database: String,
     pub retention_policy: String,
     pub sender: flume::Sender<Lines>,
-    /// Bytes on their way to the taker, and how many may be.
+    /// Bytes queued for the consumer, limited by `bytes_max`.
     pub bytes: Rc<Cell<u64>>,
     pub bytes_max: u64,
-    /// Points the taker lost.
+    /// Points dropped because the queue was full.
     pub points_lost: Rc<Cell<u64>>,
 }
 
@@ -46,7 +47,7 @@ impl Taps {
         self.0.borrow().iter().any(|tap| tap.database == database && tap.retention_policy == retention_policy)
     }
 
-    /// Hands lines to all who want them.
+    /// Queues lines for every matching tap.
     pub fn give(&self, database: &str, retention_policy: &str, lines: &Lines) {
         for tap in self.0.borrow().iter() {
             if tap.database != database || tap.retention_policy != retention_policy {
@@ -96,7 +97,8 @@ impl Sink for Copying {
     fn refuse(&mut self, _: u32, _: &Refusal<'_>) {}
 }
 
-/// The line up to its last field. What follows the last blank is the timestamp if it is a number: a field has a `=`.
+/// Strips the timestamp from a line. The text after the last space is a timestamp if it is a number, because
+/// a field always contains `=`.
 fn without_timestamp(line: &[u8]) -> &[u8] {
     let line = line.trim_ascii();
     match line.iter().rposition(|byte| *byte == b' ') {

@@ -1,4 +1,4 @@
-//! The write path over a catalogue and cores made of plain values.
+//! Tests of the write path against an in-memory backend.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,24 +15,24 @@ use crate::meta::{DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 const HOUR: i64 = 3_600_000_000_000;
 const NOW: i64 = 400_000 * HOUR;
 
-/// What arrived at the owners, and what they are told to answer.
+/// A backend that records the batches it receives and can inject failures.
 #[derive(Default)]
 pub(crate) struct Fake {
     data: RefCell<Arc<Data>>,
     groups_made: Cell<u64>,
-    /// By shard.
+    /// Received batches by shard id.
     arrived: RefCell<BTreeMap<u64, Vec<Batch>>>,
-    /// Field names whose rows are dropped as of another type.
+    /// Rows with these field names are dropped as type conflicts.
     conflicting: RefCell<Vec<Vec<u8>>>,
     pub(crate) fail: RefCell<Option<Error>>,
     /// Returned for every batch after storing it, as when too few replicas respond.
     fail_after_storing: RefCell<Option<WriteError>>,
-    /// No shard group can be created, as without a leader.
+    /// Makes shard group creation fail.
     has_no_leader: Cell<bool>,
     gave_way: Cell<u64>,
 }
 
-/// A node with the database `db`, whose default policy keeps `duration` ns.
+/// Returns a backend with the database `db`, whose default policy retains data for `duration` ns.
 pub(crate) fn fake(duration: i64) -> Fake {
     let policy = |name: &str, duration| {
         Arc::new(RetentionPolicyInfo {
@@ -107,7 +107,7 @@ impl Backend for Fake {
         for routed in batches {
             let write = &routed.write;
             assert_eq!((write.shard, write.group), (routed.shard().id, routed.group.id));
-            // What arrives must be a valid batch of this very shard.
+            // Each batch must be valid and belong to this shard.
             let batch = Batch::from_bytes(write.batch.as_bytes().to_vec()).expect("a valid batch");
             let mut outcome = WriteOutcome::default();
             for (at, row) in batch.rows().enumerate() {
@@ -165,13 +165,13 @@ fn write(writer: &Writer<Fake>, body: &str) -> Result<Written, WriteError> {
     block_on(writer.write_lines(&request(""), body.as_bytes()))
 }
 
-/// All batches that arrived, byte by byte, by shard.
+/// Returns the encoded batches that each shard received.
 pub(crate) fn sent(writer: &Writer<Fake>) -> Vec<(u64, Vec<Vec<u8>>)> {
     let bytes = |batches: &Vec<Batch>| batches.iter().map(|batch| batch.as_bytes().to_vec()).collect();
     writer.backend().arrived.borrow().iter().map(|(shard, batches)| (*shard, bytes(batches))).collect()
 }
 
-/// Series keys and timestamps of all that arrived.
+/// Returns the series key and timestamp of every received row, sorted.
 pub(crate) fn rows(writer: &Writer<Fake>) -> Vec<(String, i64)> {
     let arrived = writer.backend().arrived.borrow();
     let mut rows: Vec<_> = arrived
@@ -190,10 +190,10 @@ pub(crate) fn rows(writer: &Writer<Fake>) -> Vec<(String, i64)> {
 #[test]
 fn points_of_series_that_pass_by_arrive_too() {
     let writer = Writer::new(fake(0));
-    // More bodies than a sender that never repeats itself is remembered for.
+    // Send enough bodies without repeated series that the parser stops caching them.
     let mut wanted = Vec::new();
     for body in 0..8 {
-        // Every tenth is of the series before.
+        // Every tenth point repeats the previous series.
         let number = |at: i64| at - i64::from(at % 10 == 9);
         let series = |at: i64| format!("cpu,host=h{body}_{},padding={}", number(at), "x".repeat(100));
         let lines: Vec<_> = (0..10_000).map(|at| format!("{} v={at}i {}", series(at), NOW + at)).collect();
@@ -201,7 +201,7 @@ fn points_of_series_that_pass_by_arrive_too() {
         wanted.extend((0..10_000).map(|at| (series(at), NOW + at)));
     }
     wanted.sort();
-    assert!(rows(&writer) == wanted, "points are missing or others");
+    assert!(rows(&writer) == wanted, "received points differ from those written");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn every_point_arrives_once_at_the_shard_it_belongs_to() {
         let mut distinct = keys.clone();
         distinct.sort();
         distinct.dedup();
-        assert_eq!(distinct.len(), keys.len(), "a series stands once in a batch");
+        assert_eq!(distinct.len(), keys.len(), "a series must appear once per batch");
         for row in batches[0].rows() {
             assert!(group.range().contains(row.timestamp));
             assert_eq!(group.shard_for(series.get(row.series).0).id.0, *shard);
@@ -346,7 +346,7 @@ fn a_core_without_room_makes_the_client_come_again() {
     let error = write(&writer, "m v=1").expect_err("full");
     assert_eq!((error.status(), error.retry_after()), (503, Some(1)));
     *writer.backend().fail.borrow_mut() = None;
-    assert_eq!(write(&writer, "m v=1"), Ok(Written { points: 1 }), "the same write again");
+    assert_eq!(write(&writer, "m v=1"), Ok(Written { points: 1 }), "the retry must succeed");
 }
 
 #[test]
@@ -383,7 +383,7 @@ fn subscribers_get_points_that_a_failed_write_stored() {
     assert!(copies.is_empty(), "nothing was stored");
 }
 
-/// Prometheus, graphite, OpenTSDB, collectd and SELECT … INTO write such points.
+/// Prometheus, Graphite, OpenTSDB, collectd and `SELECT INTO` write points without line protocol.
 #[test]
 fn points_that_never_were_lines_are_routed_and_told_of_as_others() {
     let writer = Writer::new(fake(24 * HOUR));

@@ -1,8 +1,7 @@
-//! Whose turn it is among the bodies of a core that are read while they come in: the one that began first, while it has
-//! something to read.
+//! Schedules a core's streaming writes. The oldest body with input available is parsed first.
 //!
-//! Read side by side, bodies that came together would all end late and at once, and wait for the disk together. One after
-//! another the first is on its way to the disk while the next one is read.
+//! If concurrent bodies were interleaved, they would all finish late and then wait for the disk together. In
+//! FIFO order, one body's disk write overlaps with parsing the next.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -11,39 +10,39 @@ use std::rc::Rc;
 
 use tidemark_engine::wait::Signal;
 
-/// Bodies of a core that are read so at a time: each keeps a reader for as long as its sender takes.
+/// Limit on concurrent streaming writes per core. Each holds a parser until its client finishes sending.
 pub const TURNS_MAX: usize = super::SPARE_MAX;
 
-/// A body goes before those that began later for so many bytes, and beside them from there on.
+/// A body has priority over later ones for this many bytes. After that, they are interleaved.
 const PRECEDING_BYTES_MAX: usize = 4 << 20;
 
-/// One per core; cheap to clone.
+/// One core's queue of streaming writes. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Turns(Rc<State>);
 
 #[derive(Default)]
 struct State {
-    /// In the order in which they began.
+    /// Active bodies, oldest first.
     open: RefCell<Vec<Rc<Body>>>,
-    /// Somebody no longer goes before others.
+    /// Raised when a body stops blocking later ones.
     passed: Signal,
 }
 
 #[derive(Default)]
 struct Body {
-    /// Whether it has something to read.
+    /// Whether the body has input to parse.
     is_busy: Cell<bool>,
     bytes: Cell<usize>,
 }
 
-/// A body's place among the others.
+/// A body's position in the queue.
 pub struct Turn {
     turns: Turns,
     body: Rc<Body>,
 }
 
 impl Turns {
-    /// A place behind all others; `None` when there are [`TURNS_MAX`].
+    /// Joins the back of the queue. Returns `None` if [`STREAMS_MAX`] bodies are active.
     pub fn enter(&self) -> Option<Turn> {
         let mut open = self.0.open.borrow_mut();
         if open.len() == TURNS_MAX {
@@ -56,7 +55,7 @@ impl Turns {
 }
 
 impl Turn {
-    /// What comes in next, `piece`, waited for once nobody who began before has anything to read.
+    /// Waits until no earlier body has priority, then awaits `chunk`.
     pub async fn take<T>(&self, piece: impl Future<Output = T>) -> T {
         self.turns.0.passed.until(|| !self.is_behind()).await;
         let mut piece = pin!(piece);
@@ -72,13 +71,13 @@ impl Turn {
         .await
     }
 
-    /// Nothing more comes in.
+    /// Marks this body as having no input, which lets later bodies proceed.
     pub fn pass(&self) {
         self.body.is_busy.set(false);
         self.turns.0.passed.raise();
     }
 
-    /// So many bytes were read.
+    /// Records that `bytes` more bytes were read.
     pub fn note(&self, bytes: usize) {
         let before = self.body.bytes.get();
         self.body.bytes.set(before + bytes);
@@ -109,7 +108,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether it is this body's turn now.
+    /// Returns whether this body may read now.
     fn may_read(turn: &Turn) -> bool {
         block_on(poll_once(turn.take(ready(())))).is_some()
     }
@@ -121,12 +120,12 @@ mod tests {
     #[test]
     fn a_body_waits_while_one_that_began_before_has_something_to_read() {
         let turns = Turns::default();
-        let [first, second, third] = [(); 3].map(|()| turns.enter().expect("a place"));
-        assert!(may_read(&second), "nothing has come of the first one");
+        let [first, second, third] = [(); 3].map(|()| turns.enter().expect("a free slot"));
+        assert!(may_read(&second), "the first body has no input yet");
         assert!(may_read(&first));
         assert!(!may_read(&second) && !may_read(&third));
         starve(&first);
-        assert!(!may_read(&third), "the second one has something to read");
+        assert!(!may_read(&third), "the second body has input");
         assert!(may_read(&second));
         second.pass();
         assert!(may_read(&third));
@@ -138,7 +137,7 @@ mod tests {
     #[test]
     fn who_waits_is_woken_when_the_one_before_has_nothing_to_read_or_is_done() {
         let turns = Turns::default();
-        let [first, second, third] = [(); 3].map(|()| turns.enter().expect("a place"));
+        let [first, second, third] = [(); 3].map(|()| turns.enter().expect("a free slot"));
         assert!(may_read(&first));
         let reading = async {
             second.take(ready(())).await;
@@ -155,7 +154,7 @@ mod tests {
     #[test]
     fn a_long_body_goes_before_others_for_a_while_only() {
         let turns = Turns::default();
-        let [long, other] = [(); 2].map(|()| turns.enter().expect("a place"));
+        let [long, other] = [(); 2].map(|()| turns.enter().expect("a free slot"));
         assert!(may_read(&long));
         long.note(PRECEDING_BYTES_MAX - 1);
         let mut waiting = pin!(other.take(ready(())));

@@ -1,7 +1,8 @@
-//! Types of fields, where a batch has owners on other nodes: rows of another type than their field has are left out before it
-//! leaves, and its owners take all of it.
+//! Checks field types for batches that have replicas on other nodes. The coordinator drops conflicting rows
+//! before it sends a batch, so that every replica accepts all of it.
 //!
-//! The group's registrar decides, a data node: first arrival wins. Each core asks for a field once and remembers the answer.
+//! One data node is the type authority of each shard group, and the first type that it sees for a field wins.
+//! Each core requests a field's type once and caches it.
 
 use std::cell::RefCell;
 
@@ -11,7 +12,7 @@ use tidemark_engine::store::WriteOutcome;
 
 use super::{Routed, WriteError};
 
-/// Who is asked for the types that hold.
+/// The source of authoritative field types.
 pub trait Registrar {
     async fn decide(
         &self,
@@ -20,7 +21,8 @@ pub trait Registrar {
     ) -> Result<Vec<FieldDefinition>, WriteError>;
 }
 
-/// Leaves out what may not be stored; what was. An error: nobody could say, and the batch goes nowhere.
+/// Removes the rows with conflicting field types and reports them in the outcome. Fails if the types cannot
+/// be resolved; the batch must then not be sent.
 pub async fn check(
     routed: &mut Routed,
     types: &RefCell<FieldTypes>,
