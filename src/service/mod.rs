@@ -1,5 +1,6 @@
-//! Periodic work, one job each. A service runs on core 0 where nothing else is said, decides from the catalogue what is
-//! due (a pure function), and proposes commands; it holds no state that a restart would miss.
+//! Background services, one per module. Unless noted otherwise, a service runs on core 0, computes the due
+//! work as a pure function of the cluster metadata, and proposes commands. It holds no state that must
+//! survive a restart.
 
 pub mod continuous_query;
 pub mod monitor;

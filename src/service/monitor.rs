@@ -1,4 +1,5 @@
-//! `[monitor]`: the server's statistics, written into a database of its own every so often, as InfluxDB does.
+//! The `[monitor]` service, which periodically writes the server's statistics to a database, as InfluxDB
+//! does.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,18 +13,18 @@ use crate::meta::{Command, RetentionPolicySpec};
 use crate::stats::{self, Statistic};
 use crate::write::{Consistency, Owners, WriteRequest, Writer};
 
-/// The policy the statistics are kept by: a week.
+/// The retention policy for statistics, which retains them for one week.
 const POLICY: &str = "monitor";
 const POLICY_NS: i64 = 168 * 3_600_000_000_000;
 
-/// Runs until the core ends.
+/// Stores statistics periodically until the core shuts down.
 pub async fn run(cores: Cores, writer: Rc<Writer<Owners>>, config: Rc<Config>) {
     let interval = config.monitor.store_interval.std().max(Duration::from_secs(1));
     let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     loop {
         cores.runtime().sleep(interval).await;
         if let Err(error) = store(&cores, &writer, &config, hostname.trim(), interval).await {
-            tracing::warn!(error, "statistics were not stored");
+            tracing::warn!(error, "failed to store statistics");
         }
     }
 }
@@ -63,7 +64,7 @@ async fn store(
     writer.write_lines(&request, &lines).await.map(|_| ()).map_err(|error| error.to_string())
 }
 
-/// A line per statistic that has values.
+/// Formats each statistic that has values as one line of line protocol.
 fn lines(statistics: &[Statistic], hostname: &str, time: i64) -> Vec<u8> {
     let mut lines = Vec::new();
     for statistic in statistics.iter().filter(|statistic| !statistic.values.is_empty()) {

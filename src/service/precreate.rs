@@ -1,5 +1,5 @@
-//! Pre-creation: the next shard group of a policy in use exists before its first point arrives, so that the turn of an
-//! hour or a day costs writers nothing.
+//! Shard group precreation. Creates the next shard group of each active retention policy before its first
+//! point arrives, so that writes do not stall at the boundary.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::cores::Cores;
 use crate::meta::{Command, Data};
 use crate::write::Owners;
 
-/// Runs until the core ends.
+/// Precreates shard groups periodically until the core shuts down.
 pub async fn run(cores: Cores, owners: Owners, check_interval: Duration, advance: Duration, slices: u32) {
     loop {
         cores.runtime().sleep(check_interval).await;
@@ -20,13 +20,13 @@ pub async fn run(cores: Cores, owners: Owners, check_interval: Duration, advance
         for command in due(&cores.view().current(), now, advance.as_nanos() as i64, slices, &owners.silent())
         {
             if let Err(error) = cores.propose(command).await {
-                tracing::warn!(%error, "a shard group was not made ahead of time");
+                tracing::warn!(%error, "failed to precreate a shard group");
             }
         }
     }
 }
 
-/// A command for each policy whose last group ends within `advance` from now.
+/// Returns a create command for each retention policy whose last shard group ends within `advance` of `now`.
 fn due(data: &Data, now: i64, advance: i64, slices: u32, silent: &[NodeId]) -> Vec<Command> {
     let mut commands = Vec::new();
     for database in &data.databases {
@@ -57,7 +57,7 @@ pub mod tests {
 
     pub const HOUR: i64 = 3_600 * 1_000_000_000;
 
-    /// A database with one policy that has one group.
+    /// Returns metadata with one database, one retention policy and one shard group.
     pub fn with_group(duration: i64, timestamp: i64) -> (Data, Arc<ShardGroupInfo>) {
         let mut data = Data::default();
         let spec = RetentionPolicySpec { duration: Some(duration), ..RetentionPolicySpec::default() };
@@ -93,7 +93,7 @@ pub mod tests {
         assert_eq!(due(&data, group.end - HOUR, half_an_hour, 0, &[]), vec![]);
         let commands = due(&data, group.end - 1_000, half_an_hour, 0, &[]);
         assert_eq!(commands.len(), 1);
-        apply(&mut data, &commands[0]).expect("made");
+        apply(&mut data, &commands[0]).expect("creates the group");
         assert_eq!(due(&data, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
         let policy = data.retention_policy("db", "").expect("policy");
         assert_eq!(policy.shard_groups[1].start, group.end);

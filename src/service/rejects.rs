@@ -1,10 +1,12 @@
-//! Lines that the server refused, kept for a day so that somebody can mend them. One per node, on core 0, in a journal of its own.
+//! Stores rejected lines for a day, so that an operator can fix and resend them. Each node has one store, on
+//! core 0, with its own journal.
 //!
-//! Nothing here holds up a write: lines are gathered in memory and go to the disk together, every few seconds. What a crash takes of
-//! them is no data.
+//! The store never delays a write. Lines are buffered in memory and flushed every few seconds, so a crash can
+//! lose the latest ones.
 //!
-//! A line belongs to a database id, not to a name. It is hidden as soon as this node's metadata lacks that id, and
-//! erased by the next periodic write. A node that was down during the drop does the same after it catches up.
+//! A line belongs to a database id, not to a name. It is hidden as soon as that id disappears from this
+//! node's metadata, and erased by the next flush. A node that was down during the drop does the same after it
+//! catches up.
 //!
 //! A journal record is a list of [`Reject`]s. Version 2 appends a list with the database id of each.
 
@@ -26,25 +28,25 @@ use crate::runtime::Runtime;
 
 const FOLDER: &str = "rejects";
 
-/// On disk.
+/// Limit on the journal's size on disk.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// Whole segments are given back, and the newest is never one of them.
+/// Disk space is freed in whole segments, and never from the active one.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 const AGE_MAX_NS: i64 = 86_400_000_000_000;
 
 const WRITE_EVERY: Duration = Duration::from_secs(2);
 
-/// Bytes gathered between two writes; what comes then is not kept.
+/// Limit on the bytes buffered between flushes. Further lines are dropped.
 const GATHERED_BYTES_MAX: u64 = 1 << 20;
 
 /// Bytes of the newest lines that are held in memory to list them or to rewrite the journal.
 const TOLD_BYTES_MAX: u64 = 4 << 20;
 
-/// Records that go together.
+/// A summary of one journal segment.
 struct Segment {
-    /// Sequence of its first record.
+    /// The sequence number of the segment's first record.
     first: u64,
     newest_ns: i64,
     /// The database ids of its lines, as in [`Entry`].
@@ -54,7 +56,8 @@ struct Segment {
 /// A line with the id of its database. Records of version 1 have no ids.
 type Entry = (Option<DatabaseId>, Reject);
 
-/// Lines that are not on disk yet. They may come before the journal is open: other cores serve already.
+/// Lines that are not on disk yet. They can arrive before the journal is open, because other cores may
+/// already be serving.
 #[derive(Default)]
 pub struct Gathered {
     rejects: RefCell<Vec<Entry>>,
@@ -110,18 +113,18 @@ impl<D: Disk> Rejects<D> {
                 file = damage.file,
                 offset = damage.offset,
                 what = damage.what,
-                "refused lines are damaged"
+                "the journal of rejected lines is corrupt"
             );
         }
         Ok(Self { disk, journal, segments: RefCell::new(segments), gathered, view, access: Gate::new() })
     }
 
-    /// Writes what is gathered and gives up what is old, until the core ends.
+    /// Periodically flushes buffered lines and removes old ones, until the core shuts down.
     pub async fn run(self: Rc<Self>, runtime: Runtime) {
         loop {
             runtime.sleep(WRITE_EVERY).await;
             if let Err(error) = self.write(runtime.wall_ns()).await {
-                tracing::debug!(%error, "refused lines are not kept");
+                tracing::debug!(%error, "failed to store rejected lines");
             }
         }
     }
@@ -151,8 +154,8 @@ impl<D: Disk> Rejects<D> {
         Ok(())
     }
 
-    /// Rewrites the journal if it has lines of a dropped database or lines without an id. The rewrite is atomic,
-    /// and keeps the newest [`TOLD_BYTES_MAX`] bytes of the other lines.
+    /// Rewrites the journal if it has lines of a dropped database or lines without an id. The rewrite is
+    /// atomic, and keeps the newest [`LOADED_BYTES_MAX`] bytes of the other lines.
     async fn erase_dropped(&self, meta: &Data, now_ns: i64) -> Result<()> {
         let is_stale = |id: &Option<DatabaseId>| id.is_none_or(|id| is_dropped(id, meta));
         if !self.segments.borrow().iter().any(|segment| segment.databases.iter().any(is_stale)) {
@@ -167,7 +170,7 @@ impl<D: Disk> Rejects<D> {
         Ok(())
     }
 
-    /// Returns the lines of a database, newest first. The empty name stands for all databases.
+    /// Returns the lines of a database, newest first. An empty name selects all databases.
     pub async fn list(&self, database: &str, now_ns: i64) -> Result<Vec<Reject>> {
         let _inside = self.access.enter().await;
         let meta = self.view.current();
@@ -197,7 +200,7 @@ impl<D: Disk> Rejects<D> {
     }
 }
 
-/// The last [`TOLD_BYTES_MAX`] bytes of a sequence of lines, oldest first.
+/// The last [`LOADED_BYTES_MAX`] bytes of a sequence of lines, oldest first.
 #[derive(Default)]
 struct Newest {
     entries: VecDeque<Entry>,
@@ -218,7 +221,8 @@ impl Newest {
     }
 }
 
-/// An id that the metadata has not assigned yet is not dropped: the metadata is behind.
+/// Returns whether a database was dropped. An id that is not assigned yet only means that the metadata is
+/// stale.
 fn is_dropped(id: DatabaseId, meta: &Data) -> bool {
     id.0 <= meta.last_id && meta.database_by_id(id).is_none()
 }
@@ -313,7 +317,7 @@ mod tests {
             gathered.add(vec![reject(1, "a", "one".into())]);
             let rejects = Rejects::open(disk.clone(), Rc::clone(&gathered), view()).await.expect("it opens");
             gathered.add(vec![reject(2, "b", "two".into())]);
-            assert_eq!(lines(&rejects, "", 3).await, ["two", "one"], "also before they are written");
+            assert_eq!(lines(&rejects, "", 3).await, ["two", "one"], "buffered lines must be listed");
             rejects.close(3).await.expect("written");
             let rejects = Rejects::open(disk, Rc::clone(&gathered), view()).await.expect("it opens");
             gathered.add(vec![reject(AGE_MAX_NS, "a", "three".into())]);
@@ -365,7 +369,7 @@ mod tests {
             rejects.gathered.add(vec![reject(4, "b", "b4".into())]);
             rejects.close(4).await.expect("written");
 
-            // Metadata that is behind erases nothing.
+            // Stale metadata must not erase anything.
             let rejects = Rejects::open(disk.clone(), Rc::default(), View::default()).await.expect("opens");
             rejects.close(4).await.expect("written");
             // With the metadata from before the drop, any line that was only hidden would be listed.

@@ -1,4 +1,5 @@
-//! Retention: shard groups whose every point is older than their policy keeps are deleted, data and all.
+//! Retention enforcement. Deletes a shard group and its data once its whole time range is older than the
+//! retention policy's duration.
 
 use std::time::Duration;
 
@@ -8,10 +9,11 @@ use crate::cores::Cores;
 use crate::meta::{Command, Data};
 use crate::runtime::settled::settled;
 
-/// A deleted group is remembered this long, so that late messages about it are understood: two weeks.
+/// A deleted shard group stays in the metadata for two weeks, so that late messages about it can be
+/// recognized.
 const REMEMBERED_NS: i64 = 14 * 24 * 3_600 * 1_000_000_000;
 
-/// Runs until the core ends.
+/// Enforces retention periodically until the core shuts down.
 pub async fn run(cores: Cores, check_interval: Duration) {
     loop {
         cores.runtime().sleep(check_interval).await;
@@ -21,24 +23,24 @@ pub async fn run(cores: Cores, check_interval: Duration) {
     }
 }
 
-/// One round.
+/// Deletes expired shard groups and prunes long-deleted ones from the metadata.
 pub async fn enforce(cores: &Cores, now: i64) {
     let data = cores.view().current();
     for id in expired(&data, now) {
         tracing::info!(shard_group = id.0, "deleting an expired shard group");
         if let Err(error) = cores.propose(Command::DeleteShardGroup { id, now }).await {
-            tracing::warn!(shard_group = id.0, %error, "an expired shard group stays until the next round");
+            tracing::warn!(shard_group = id.0, %error, "failed to delete an expired shard group; will retry");
         }
     }
     let before = now.saturating_sub(REMEMBERED_NS);
     if forgettable(&data, before)
         && let Err(error) = cores.propose(Command::PruneShardGroups { before }).await
     {
-        tracing::warn!(%error, "deleted shard groups stay listed until the next round");
+        tracing::warn!(%error, "failed to prune deleted shard groups; will retry");
     }
 }
 
-/// Live groups that end before everything their policy keeps.
+/// Returns the live shard groups that ended before their policy's retention window.
 fn expired(data: &Data, now: i64) -> Vec<ShardGroupId> {
     policies(data)
         .filter(|policy| policy.duration > 0)

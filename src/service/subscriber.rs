@@ -1,9 +1,10 @@
-//! Subscriptions: what is written goes on to those who asked for it.
+//! Forwards written points to subscriptions.
 //!
-//! One per core, for what is written by its connections; ends with it. ALL has a queue per destination, so that a slow one
-//! holds nobody up; ANY has one queue whose sends take turns, and go to the next destination when one fails. Queues are
-//! bounded in bodies and in bytes: nobody who writes waits for a subscriber, and what it loses is counted. A send that
-//! may succeed later is tried again a few times.
+//! Each core has one subscriber service for the writes that it receives. An ALL subscription has a queue per
+//! destination, so that a slow destination does not delay the others. An ANY subscription has one queue,
+//! which is sent round-robin with failover. Queues are bounded by request count and by bytes. Writes never
+//! wait for a subscriber; points that do not fit are dropped and counted. Transient send failures are retried
+//! a few times.
 
 mod destination;
 
@@ -22,26 +23,26 @@ use crate::write::tap::{Lines, Tap};
 use crate::write::{Owners, Writer};
 use destination::{Destination, Link, Sent};
 
-/// Bytes that may wait for one queue on one core.
+/// Limit on the bytes in one queue on one core.
 const QUEUE_BYTES_MAX: u64 = 16 << 20;
 
-/// Rounds over the destinations before a body is given up, and the pause before the second, which doubles.
+/// Passes over all destinations before a request body is dropped.
 const ROUNDS_MAX: u32 = 5;
 const RETRY: Duration = Duration::from_millis(200);
 
-/// `[subscriber]`.
+/// The `[subscriber]` configuration.
 #[derive(Clone)]
 pub struct Settings {
     pub timeout: Duration,
-    /// Sends of one queue at a time on this core.
+    /// Concurrent sends per queue on this core.
     pub concurrency: usize,
-    /// Bodies that may wait for one queue on this core.
+    /// Capacity of each queue on this core, in request bodies.
     pub queue: usize,
     pub connector: Rc<dyn Connector>,
     pub tls: Option<Arc<rustls::ClientConfig>>,
 }
 
-/// What identifies a queue.
+/// The identity of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Subscription {
     database: String,
@@ -51,14 +52,14 @@ struct Subscription {
     urls: Vec<String>,
 }
 
-/// What came of sends to one destination.
+/// Send statistics for one destination.
 #[derive(Default)]
 struct Counts {
     points: Cell<u64>,
     failures: Cell<u64>,
 }
 
-/// A queue and those who empty it.
+/// A subscription queue and its statistics.
 struct Queue {
     subscription: Subscription,
     tap: Tap,
@@ -78,7 +79,7 @@ impl Subscriber {
         Self { cores, writer, settings, queues: RefCell::default(), create_failures: Cell::new(0) }
     }
 
-    /// Makes queues for new subscriptions, ends those of dropped ones.
+    /// Starts queues for new subscriptions and stops those of dropped ones.
     pub fn follow(&self, data: &Data) {
         let wanted = wanted(data);
         let mut queues = self.queues.borrow_mut();
@@ -105,7 +106,7 @@ impl Subscriber {
             Ok(destinations) if !destinations.is_empty() => destinations,
             other => {
                 let error = other.err().unwrap_or_else(|| "no destination".to_owned());
-                tracing::warn!(name = subscription.name, error, "a subscription cannot be served");
+                tracing::warn!(name = subscription.name, error, "failed to start subscription");
                 self.create_failures.set(self.create_failures.get() + 1);
                 return None;
             }
@@ -137,7 +138,7 @@ impl Subscriber {
         Some(Queue { subscription, tap, counts })
     }
 
-    /// Per destination, as InfluxDB has them.
+    /// Returns statistics per destination, in InfluxDB's format.
     pub fn statistics(&self) -> Vec<TaggedStats> {
         let queues = self.queues.borrow();
         let mut all = vec![TaggedStats {
@@ -169,7 +170,7 @@ impl Subscriber {
     }
 }
 
-/// The queues the catalogue asks for.
+/// Returns the queues that the metadata requires.
 fn wanted(data: &Data) -> Vec<Subscription> {
     let mut all = Vec::new();
     for database in &data.databases {
@@ -199,7 +200,7 @@ fn mode_name(mode: SubscriptionMode) -> &'static str {
     }
 }
 
-/// A URL as it may be shown.
+/// Removes the credentials from a URL, for display.
 fn without_login(url: &str) -> String {
     let url = redact_url(url);
     match url.split_once("://") {
@@ -212,7 +213,7 @@ fn without_login(url: &str) -> String {
     }
 }
 
-/// What the senders of one queue share.
+/// State shared by the sender tasks of one queue.
 struct Shared {
     cores: Cores,
     settings: Settings,
@@ -220,7 +221,7 @@ struct Shared {
     destinations: Vec<Destination>,
     counts: Vec<Rc<Counts>>,
     bytes: Rc<Cell<u64>>,
-    /// Whose turn it is.
+    /// The next destination in round-robin order.
     next: Cell<usize>,
     is_failing: Cell<bool>,
 }
@@ -234,7 +235,7 @@ impl Shared {
         }
     }
 
-    /// Sends to the destination whose turn it is, or the next that takes it.
+    /// Sends to the next destination in round-robin order, and fails over to the others.
     async fn send(&self, lines: &Lines, links: &mut [Option<Link>]) {
         let first = self.next.get() % self.destinations.len();
         self.next.set(first + 1);
@@ -270,7 +271,7 @@ impl Shared {
     async fn try_send(&self, at: usize, lines: &Lines, link: &mut Option<Link>) -> Sent {
         let (runtime, destination) = (self.cores.runtime(), &self.destinations[at]);
         let sending = async {
-            // A server may have closed an idle connection: that is found out once, not counted.
+            // The server may have closed an idle connection, so reconnect once without counting a failure.
             if let Some(open) = link {
                 let sent = destination.send(
                     open,
@@ -302,16 +303,16 @@ impl Shared {
         self.tell(Some((at, error)));
     }
 
-    /// Logs when sends begin to fail and when they go well again, not each of them.
+    /// Logs only transitions between failing and healthy.
     fn tell(&self, failure: Option<(usize, &str)>) {
         let was_failing = self.is_failing.replace(failure.is_some());
         let name = &self.subscription.name;
         match failure {
             Some((at, error)) if !was_failing => {
                 let destination = without_login(&self.subscription.urls[at]);
-                tracing::warn!(name, destination, error, "a subscriber does not take points");
+                tracing::warn!(name, destination, error, "failed to send points to subscriber");
             }
-            None if was_failing => tracing::info!(name, "a subscriber takes points again"),
+            None if was_failing => tracing::info!(name, "subscriber is accepting points again"),
             _ => {}
         }
     }

@@ -1,8 +1,8 @@
-//! Where a subscription sends to: `http://`, `https://` and `udp://` with a host and a port.
+//! Subscription destinations: `http://`, `https://` and `udp://` URLs with a host and a port.
 //!
-//! A name is asked for anew with every connection, and the connection goes to the address that was looked at: addresses
-//! that only this machine's network may answer for (link-local ones, where clouds keep their secrets) are refused, and
-//! redirects are not followed.
+//! The host name is resolved for every connection, and the connection uses exactly the address that was
+//! checked. Link-local addresses are rejected, because cloud metadata services expose credentials there.
+//! Redirects are not followed.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -19,7 +19,7 @@ use tidemark_net::socket::{Connector, Stream};
 use crate::influxql::redact_url;
 use crate::runtime::Runtime;
 
-/// Bytes of a datagram: what passes every network whole. A line that is longer goes alone.
+/// A datagram size that avoids fragmentation on any network. A longer line is sent in its own datagram.
 const DATAGRAM_BYTES: usize = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,30 +29,30 @@ enum Scheme {
     Udp,
 }
 
-/// A destination's address and what it asks for.
+/// A parsed destination URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
     scheme: Scheme,
     /// Without the brackets of an IPv6 address.
     host: String,
     port: u16,
-    /// Before `/write`.
+    /// The path prefix before `/write`.
     path: String,
     /// The value of the `Authorization` header.
     authorization: Option<String>,
 }
 
-/// What a send came to.
+/// The result of one send.
 #[derive(Debug)]
 pub enum Sent {
     Done,
-    /// The same may succeed later.
+    /// A transient failure. A retry may succeed.
     Failed(String),
-    /// The receiver will not have it.
+    /// A permanent failure.
     Refused(String),
 }
 
-/// An open way to a destination.
+/// An open connection to a destination.
 pub enum Link {
     Http(Client),
     Udp(UdpSocket, SocketAddr),
@@ -85,7 +85,7 @@ impl Destination {
         })
     }
 
-    /// Opens a way to it. The caller bounds the time.
+    /// Connects to the destination. The caller must apply a timeout.
     pub async fn connect(
         &self,
         runtime: &Runtime,
@@ -102,7 +102,7 @@ impl Destination {
         }
         let mut stream = connector.connect(address).await?;
         if self.scheme == Scheme::Https {
-            let config = tls.clone().ok_or_else(|| io::Error::other("no TLS"))?;
+            let config = tls.clone().ok_or_else(|| io::Error::other("TLS is not configured"))?;
             stream = Box::new(Tls::connect(stream, config, &self.host).await?) as Box<dyn Stream>;
         }
         Ok(Link::Http(Client::new(stream).await?))
@@ -111,15 +111,19 @@ impl Destination {
     async fn resolve(&self, runtime: &Runtime) -> io::Result<SocketAddr> {
         let name = (self.host.clone(), self.port);
         let resolved = runtime.offload(move || name.to_socket_addrs().map(Iterator::collect::<Vec<_>>)).await;
-        let addresses = resolved.ok_or_else(|| io::Error::other("names are not resolved now"))??;
+        let addresses =
+            resolved.ok_or_else(|| io::Error::other("name resolution is currently unavailable"))??;
         let found = addresses.iter().find(|address| is_allowed(address.ip()));
         found.copied().ok_or_else(|| match addresses.first() {
-            Some(address) => io::Error::other(format!("points are not sent to {}", address.ip())),
+            Some(address) => io::Error::other(format!(
+                "address {} is not allowed as a subscription destination",
+                address.ip()
+            )),
             None => io::Error::other(format!("{} has no address", self.host)),
         })
     }
 
-    /// Sends lines with timestamps in ns. After anything but `Done` the link is of no use any more.
+    /// Sends lines with nanosecond timestamps. Unless the result is `Done`, the connection must be discarded.
     pub async fn send(&self, link: &mut Link, database: &str, policy: &str, lines: &Bytes) -> Sent {
         match link {
             Link::Http(client) => self.post(client, database, policy, lines).await,
@@ -166,7 +170,7 @@ impl Destination {
     }
 }
 
-/// `user:password` of a URL, percent-decoded, as Basic has it.
+/// Builds a Basic `Authorization` header value from a URL's percent-encoded `user:password`.
 fn basic(login: &str) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -209,7 +213,7 @@ fn encode(text: &str) -> String {
         .collect()
 }
 
-/// Whole lines, as many as fit a datagram.
+/// Splits `lines` into datagrams at line boundaries.
 fn datagrams(lines: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = lines;
     std::iter::from_fn(move || {
@@ -230,7 +234,7 @@ fn datagrams(lines: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Whether points may be sent there.
+/// Returns whether `address` is allowed as a destination.
 fn is_allowed(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
@@ -240,7 +244,7 @@ fn is_allowed(address: IpAddr) -> bool {
                 || address.is_unspecified())
         }
         IpAddr::V6(address) => {
-            // fd00:ec2::254 answers for secrets of its machine, as 169.254.169.254 does.
+            // fd00:ec2::254 is the IPv6 counterpart of the metadata service at 169.254.169.254.
             let is_metadata = address.segments() == [0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254];
             !(is_metadata
                 || address.is_unicast_link_local()
