@@ -1,4 +1,4 @@
-//! The dialler's side: requests out, answers in.
+//! Client state machine of a connection: sends requests and receives responses.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,30 +8,30 @@ use super::frame::{GOES_ON, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
 use super::handshake::Room;
 use super::{Reason, Refusal};
 
-/// Before the request in the payload of a CALL: its size, and the bytes of the answer that may be sent at first.
+/// Size of the prefix of a CALL payload, which holds the request size and the initial response window.
 pub const CALL_HEAD_BYTES: usize = 8;
 
-/// A request.
 #[derive(Debug)]
 pub struct Question {
     pub call: u16,
-    /// Goes before what is not, and is counted apart from it.
+    /// Urgent requests are sent first and have their own flow control window.
     pub is_urgent: bool,
     pub body: Vec<u8>,
-    /// When nobody waits for the answer any more.
+    /// Time after which the caller stops waiting for the response.
     pub ends_ms: Option<u64>,
-    /// Bytes of the answer that may come before they are taken.
+    /// Initial response window: the number of bytes that the server may send before it needs more credit.
     pub room: u32,
 }
 
-/// What came. Its bytes are [`Asking::payload`].
+/// An event received from the server. [`ClientState::payload`] returns its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard {
-    /// Bytes of an answer. `is_piece`: they end a piece of it, if there are any; `is_last`: they end the answer.
+    /// Response bytes. `ends_chunk` is set if they complete a chunk (unless it is empty), and `is_last` if
+    /// they complete the response.
     Answer { stream: u32, is_piece: bool, is_last: bool },
-    /// There is no answer, or no more of it.
+    /// The server reset the stream. No more of the response will arrive.
     Refused { stream: u32, refusal: Refusal },
-    /// No new calls.
+    /// The server accepts no new calls on this connection.
     Leaving(Reason),
 }
 
@@ -39,7 +39,7 @@ pub enum Heard {
 struct Call {
     question: Question,
     size: u32,
-    /// Bytes of the request that are on their way.
+    /// Number of request bytes already framed.
     sent: usize,
     stage: Stage,
     answer: Allowance,
@@ -48,38 +48,38 @@ struct Call {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// For room on the other side.
+    /// Waiting for space in the server's request window.
     Waits,
-    /// It fits, and waits for its turn.
+    /// Counted against the request window and waiting to be sent.
     Fits,
-    /// The other side knows of it.
+    /// The CALL frame has been written.
     Called,
     GivenUp,
 }
 
-/// What is to be told of a call.
+/// A control frame waiting to be sent for a call.
 #[derive(Debug, Clone, Copy)]
 enum Note {
     Credit(u32),
     Reset,
 }
 
-/// One side of a connection.
+/// The client side of a connection.
 #[derive(Debug)]
 pub struct Asking {
     pub wire: Wire,
     calls: BTreeMap<u32, Call>,
-    /// The next stream, and the rest by [`class`].
+    /// The next stream ID. This array and the two below are indexed by [`class`].
     next: [u32; 2],
-    /// Requests that do not fit yet.
+    /// Requests that do not fit in the request window yet.
     waiting: [VecDeque<u32>; 2],
     requests: [Requests; 2],
     turns: Turns,
-    /// Calls that have a note.
+    /// Streams with a pending control frame.
     notes: Vec<u32>,
 }
 
-/// Urgent calls and others are counted apart.
+/// Returns the flow control class of a stream: 0 if it is urgent, 1 otherwise.
 fn class(stream: u32) -> usize {
     usize::from(!is_urgent(stream))
 }
@@ -97,7 +97,8 @@ impl Asking {
         }
     }
 
-    /// Begins a call as soon as its request fits; its stream. `None`: it is too large, or the connection has no numbers left.
+    /// Queues a request and returns its stream ID. Returns `None` if the request is too large or the
+    /// connection has run out of stream IDs.
     pub fn ask(&mut self, question: Question) -> Option<u32> {
         let size = u32::try_from(question.body.len()).ok()?;
         let next = &mut self.next[usize::from(!question.is_urgent)];
@@ -109,19 +110,19 @@ impl Asking {
         Some(stream)
     }
 
-    /// Whether answers are awaited, or their ends.
+    /// Returns whether any call is still open, including canceled calls that the server has not ended yet.
     pub fn is_busy(&self) -> bool {
         !self.calls.is_empty()
     }
 
-    /// Whether the other side may have the whole request.
+    /// Returns whether the server may have received the complete request.
     pub fn is_sent(&self, stream: u32) -> bool {
         self.calls
             .get(&stream)
             .is_none_or(|call| call.stage == Stage::Called && call.sent == call.size as usize)
     }
 
-    /// Nobody waits for the answer any more. A request that has not been sent whole has no effect.
+    /// Cancels a call. A request that has not been sent completely has no effect on the server.
     pub fn give_up(&mut self, stream: u32) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         match call.stage {
@@ -140,7 +141,7 @@ impl Asking {
         }
     }
 
-    /// There is room for so many bytes of the answer beyond those that came.
+    /// Allows the server to send `bytes` bytes of the response beyond those already received.
     pub fn allow(&mut self, stream: u32, bytes: u32) {
         let Some(call) = self.calls.get_mut(&stream).filter(|call| call.stage == Stage::Called) else {
             return;
@@ -152,7 +153,7 @@ impl Asking {
         }
     }
 
-    /// Reads what came; `None`: more must come.
+    /// Returns the next event, or `None` if more input is needed.
     pub fn hear(&mut self) -> Result<Option<Heard>, Reason> {
         while let Some(Header { kind, flags, stream, argument, .. }) = self.wire.frame()? {
             if kind == Kind::Goaway {
@@ -187,19 +188,19 @@ impl Asking {
         Ok(None)
     }
 
-    /// Of a call that fits, or did.
+    /// Removes an admitted call and releases its share of the request window.
     fn end(&mut self, stream: u32) {
         if let Some(call) = self.calls.remove(&stream) {
             self.requests[class(stream)].end(call.size);
         }
     }
 
-    /// The bytes of what was heard last.
+    /// Returns the payload of the last event.
     pub fn payload(&self) -> &[u8] {
         self.wire.payload()
     }
 
-    /// Makes frames, as many as should be on their way now.
+    /// Writes pending frames until the output buffer is full.
     pub fn fill(&mut self, now_ms: u64) {
         self.wire.put_own();
         while self.wire.has_room()
@@ -224,7 +225,7 @@ impl Asking {
         }
     }
 
-    /// Gives turns to requests that fit, in their order.
+    /// Moves queued requests to the send queue, in order, while they fit in the request window.
     fn begin(&mut self) {
         for (waiting, requests) in self.waiting.iter_mut().zip(&mut self.requests) {
             while let Some(stream) = waiting.front() {
@@ -240,7 +241,7 @@ impl Asking {
         }
     }
 
-    /// One frame of a request, which may have ended meanwhile.
+    /// Writes the next frame of a request. Does nothing if the call has ended in the meantime.
     fn put_request(&mut self, stream: u32, now_ms: u64) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         let rest = call.question.body.get(call.sent..).unwrap_or_default();

@@ -1,39 +1,40 @@
-//! What both sides of a connection have in common: frames in, frames out, and signs of life.
+//! State shared by both sides of a connection: frame buffers and keepalive.
 
 use super::Reason;
 use super::frame::{HEADER_BYTES, Header, Kind, PAYLOAD_BYTES_MAX, Received};
 
-/// Memory for what comes: at first, and once there was more than that holds. Then it takes a frame and most of the next.
+/// Initial and maximum size of the input buffer. It grows to the maximum, two full frames, once it fills up.
 const INPUT_BYTES_MIN: usize = 4 << 10;
 const INPUT_BYTES_MAX: usize = 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX);
 
-/// No more frames are made while so many bytes of them wait: what is urgent goes behind no more than these.
+/// No more frames are written while this many bytes are unsent. This bounds the delay of urgent frames.
 const OUTPUT_BYTES: usize = 64 << 10;
 
-/// Nothing was heard for so long while something is awaited: a PING goes out. The caller looks once a second.
+/// A PING is sent after this much silence while a response is pending. The caller ticks once per second.
 const PING_AFTER_MS: u64 = 900;
 
-/// The same while nothing is awaited: finds connections whose other end is no more.
+/// A PING is sent after this much silence on an idle connection, to detect dead peers.
 const IDLE_PING_AFTER_MS: u64 = 60_000;
 
-/// Still nothing: the connection has ended. Long, since nothing that is under way can be known to have failed before.
+/// The connection is closed if nothing arrives for this long after a PING. The timeout is generous because
+/// closing leaves the outcome of in-flight calls unknown.
 const SILENCE_MAX_MS: u64 = 10_000;
 
-/// Frames of one connection.
+/// Frame buffers and keepalive state of one connection.
 #[derive(Debug)]
 pub struct Wire {
     input: Vec<u8>,
-    /// Of the input: bytes that came and were not read.
+    /// Range of `input` that has been received but not parsed.
     came: std::ops::Range<usize>,
-    /// Of the input: the payload of the last frame read.
+    /// Range of `input` that holds the payload of the last parsed frame.
     payload: std::ops::Range<usize>,
     output: Vec<u8>,
     sent: usize,
     heard_ms: u64,
-    /// Since when an answer to a PING is awaited.
+    /// When the outstanding PING was issued.
     pinged_ms: Option<u64>,
     is_ping_due: bool,
-    /// The number of a PING to be answered. Of several the last one does.
+    /// Argument of the PING to reply to. Only the most recent PING gets a reply.
     pong: Option<u32>,
     goaway: Option<Reason>,
     is_leaving: bool,
@@ -56,7 +57,7 @@ impl Wire {
         }
     }
 
-    /// Memory for bytes to come, never none. Ends the payload that was read.
+    /// Returns a non-empty buffer to read into. Invalidates the last payload.
     pub fn space(&mut self) -> &mut [u8] {
         self.payload = 0..0;
         if self.came.is_empty() {
@@ -72,14 +73,14 @@ impl Wire {
         &mut self.input[self.came.end..]
     }
 
-    /// So many bytes of the memory were set.
+    /// Records that `count` bytes were read into the read buffer.
     pub fn filled(&mut self, count: usize, now_ms: u64) {
         self.came.end += count;
         self.heard_ms = now_ms;
         self.pinged_ms = None;
     }
 
-    /// The next frame that concerns a stream, or GOAWAY; `None`: more bytes must come.
+    /// Returns the next stream frame or GOAWAY, or `None` if more input is needed.
     pub fn frame(&mut self) -> Result<Option<Header>, Reason> {
         loop {
             let Some(bytes) = self.input[self.came.clone()].first_chunk::<HEADER_BYTES>() else {
@@ -101,12 +102,12 @@ impl Wire {
         }
     }
 
-    /// Of the last frame.
+    /// Returns the payload of the last frame.
     pub fn payload(&self) -> &[u8] {
         &self.input[self.payload.clone()]
     }
 
-    /// Whether another frame should be made now.
+    /// Returns whether the output buffer has capacity for another frame.
     pub fn has_room(&self) -> bool {
         self.output.len() - self.sent < OUTPUT_BYTES
     }
@@ -119,7 +120,7 @@ impl Wire {
         header.put(payload, &mut self.output);
     }
 
-    /// Makes the frames of the connection itself.
+    /// Writes pending connection-level frames: PONG, PING and GOAWAY.
     pub fn put_own(&mut self) {
         if let Some(number) = self.pong.take() {
             self.put(Header::new(Kind::Pong, 0, number), [&[]; 2]);
@@ -132,7 +133,8 @@ impl Wire {
         }
     }
 
-    /// Bytes to be sent. They stay where they are in the order until they were.
+    /// Returns the bytes waiting to be sent. They stay at the front of the output until they are marked as
+    /// sent.
     pub fn unsent(&self) -> &[u8] {
         &self.output[self.sent..]
     }
@@ -148,7 +150,7 @@ impl Wire {
         }
     }
 
-    /// Tells the other side to begin nothing more here.
+    /// Queues a GOAWAY, which asks the peer to start no new calls on this connection.
     pub fn leave(&mut self, reason: Reason) {
         if !self.is_leaving {
             self.is_leaving = true;
@@ -160,7 +162,8 @@ impl Wire {
         self.is_leaving
     }
 
-    /// Looks after the other side's life, about once a second; whether there is something to send. `is_awaited`: an answer is.
+    /// Runs the keepalive check and returns whether a PING must be sent. Call it about once per second, with
+    /// `expects_response` set if a response is pending. Fails if the peer has timed out.
     pub fn tick(&mut self, now_ms: u64, is_awaited: bool) -> Result<bool, Reason> {
         if self.pinged_ms.is_some_and(|pinged_ms| now_ms.saturating_sub(pinged_ms) >= SILENCE_MAX_MS) {
             return Err(Reason::Silent);
@@ -171,7 +174,7 @@ impl Wire {
             self.is_ping_due = true;
         }
         if self.came.is_empty() && self.pinged_ms.is_some() {
-            // A connection without work keeps no memory for it.
+            // Free the buffers of an idle connection.
             (self.input, self.came, self.payload) = (Vec::new(), 0..0, 0..0);
             if self.unsent().is_empty() {
                 (self.output, self.sent) = (Vec::new(), 0);
@@ -180,7 +183,7 @@ impl Wire {
         Ok(self.is_ping_due)
     }
 
-    /// For how long a sign of life has been asked for in vain.
+    /// Returns how long the outstanding PING has gone without a reply, or 0 if there is none.
     pub fn silent_ms(&self, now_ms: u64) -> u64 {
         self.pinged_ms.map_or(0, |pinged_ms| now_ms.saturating_sub(pinged_ms))
     }

@@ -1,20 +1,21 @@
-//! Who may send how much, and whose turn it is.
+//! Flow control and stream scheduling.
 //!
-//! * **Requests** are taken whole or not at all: an asker begins one only when it fits, with all others whose answers have not
-//!   ended, into what the other side takes at a time. So two sides that are full of halves cannot wait for each other, and no
-//!   frame has to give credit back: the end of the answer does.
-//! * **Answers** come as fast as they are taken. Per stream the asker says how many bytes may have been sent since its
-//!   beginning: a total can be repeated without harm.
-//! * **Turns** are one frame long. Urgent streams have theirs before all others.
+//! - **Requests** are admitted in full or not at all. The client starts a request only if it fits in the
+//!   server's window together with all other open calls. Partially sent requests therefore cannot deadlock,
+//!   and no frame is needed to return credit, because the end of the response returns it.
+//! - **Responses** are sent as fast as the client consumes them. For each stream, the client grants credit as
+//!   a cumulative byte count, so repeating a grant is harmless.
+//! - **Scheduling** is round-robin, one frame at a time. Urgent streams go before all others.
 
 use std::collections::VecDeque;
 
 use super::Reason;
 
-/// What a request takes beside its bytes: bounds the number of calls.
+/// Fixed cost of a request in addition to its size. It bounds the number of concurrent calls.
 const CALL_BYTES: u64 = 512;
 
-/// The requests of one connection that are under way, urgent ones or others; both sides keep the same books.
+/// Tracks the in-flight requests of one class (urgent or normal) on a connection. Both sides do the same
+/// accounting.
 #[derive(Debug)]
 pub struct Requests {
     limit: u64,
@@ -26,12 +27,12 @@ impl Requests {
         Self { limit: u64::from(limit_bytes), used: 0 }
     }
 
-    /// What a request counts. One that is larger than the limit takes all of it.
+    /// Returns the cost of a request. A request larger than the limit uses the entire window.
     fn cost(&self, size: u32) -> u64 {
         (u64::from(size) + CALL_BYTES).min(self.limit)
     }
 
-    /// Begins one, if there is room.
+    /// Reserves space for a request and returns whether it fit.
     pub fn begin(&mut self, size: u32) -> bool {
         let fits = self.used + self.cost(size) <= self.limit;
         if fits {
@@ -49,7 +50,7 @@ impl Requests {
     }
 }
 
-/// The bytes of one answer: those that may be sent, and those that were. Both are totals modulo 2^32.
+/// Flow control window of one response. Both counters are cumulative byte counts modulo 2^32.
 #[derive(Debug, Clone, Copy)]
 pub struct Allowance {
     given: u32,
@@ -61,7 +62,7 @@ impl Allowance {
         Self { given, used: 0 }
     }
 
-    /// Bytes that may still be sent.
+    /// Returns the number of bytes that may still be sent.
     pub fn room(&self) -> u32 {
         self.given.wrapping_sub(self.used)
     }
@@ -74,14 +75,15 @@ impl Allowance {
         Ok(())
     }
 
-    /// Takes over a total that was told. One that is smaller was told before.
+    /// Applies a cumulative grant from the peer. A smaller total is stale and is ignored.
     pub fn raise(&mut self, total: u32) {
         if total.wrapping_sub(self.given) <= u32::MAX / 2 {
             self.given = total;
         }
     }
 
-    /// Lets the other side send so many bytes more than it has; the total to be told, if that is worth a frame.
+    /// Grows the available window to `bytes` and returns the new total to send to the peer. Does nothing and
+    /// returns `None` if the increase is too small to justify a frame.
     pub fn allow(&mut self, bytes: u32) -> Option<u32> {
         let more = bytes.saturating_sub(self.room());
         let is_worth = more > 0 && more >= bytes / 2;
@@ -92,12 +94,12 @@ impl Allowance {
     }
 }
 
-/// Streams say by their number whether they are urgent.
+/// Returns whether a stream is urgent. Urgent streams have even IDs.
 pub fn is_urgent(stream: u32) -> bool {
     stream.is_multiple_of(2)
 }
 
-/// Streams that have something to send, in order.
+/// Round-robin queue of streams with data to send. Urgent streams go first.
 #[derive(Debug, Default)]
 pub struct Turns {
     urgent: VecDeque<u32>,

@@ -1,43 +1,43 @@
 //! One frame: 24 bytes of header, then the payload. Integers are little endian.
 //!
 //! ```text
-//!  0  u32  bytes of the payload, 65,536 at most
+//!  0  u32  payload length, at most 65,536
 //!  4  u8   kind
-//!  5  u8   flags: 1 last of the answer, 2 the piece goes on in the next frame
-//!  6  u16  CALL: number of the call
-//!  8  u32  stream: 0 is the connection, odd numbers are calls, even ones urgent calls
-//! 12  u32  argument, whose meaning is the kind's
+//!  5  u8   flags: 1 = last frame of the response, 2 = the chunk continues in the next frame
+//!  6  u16  RPC method number (CALL only)
+//!  8  u32  stream ID: 0 is the connection, odd IDs are normal calls, even IDs are urgent calls
+//! 12  u32  argument; its meaning depends on the kind
 //! 16  u32  crc32c of the payload
 //! 20  u32  crc32c of bytes 0..20
 //! 24  ...  payload
 //! ```
 //!
-//! The header has a sum of its own: its length can be trusted before the payload is there.
+//! The header has its own checksum so that the length can be trusted before the payload arrives.
 
 use super::Reason;
 
 pub const HEADER_BYTES: usize = 24;
 
-/// Small enough that something urgent soon has its turn, large enough that headers cost nothing beside a batch.
+/// Small enough that urgent frames do not wait long, and large enough that header overhead is negligible.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
-/// What a frame is.
+/// The frame type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Begins a stream. Argument: how long its asker waits, in ms; 0 is for ever.
+    /// Opens a stream. The argument is the client's timeout in milliseconds, or 0 for none.
     Call,
-    /// Bytes of a request or an answer.
+    /// Carries request or response bytes.
     Data,
-    /// Argument: how many bytes of the answer may have been sent, all in all, modulo 2^32.
+    /// Grants response credit. The argument is the cumulative number of bytes allowed, modulo 2^32.
     Credit,
-    /// The asker gives up, or the other side refuses. Argument: why.
+    /// Cancels (client) or rejects (server) a call. The argument is the reset code.
     Reset,
-    /// Argument: any number; it comes back.
+    /// Requests a PONG that echoes the argument.
     Ping,
     Pong,
-    /// No new calls. Argument: why.
+    /// Asks the peer to start no new calls. The argument is the reason.
     Goaway,
-    /// Of a later version, and of no matter to who does not know it.
+    /// An optional frame type from a later protocol version, which is safe to ignore.
     Skipped,
 }
 
@@ -73,7 +73,7 @@ impl Kind {
 pub const LAST: u8 = 1;
 pub const GOES_ON: u8 = 2;
 
-/// A header but for its sums, which are made and checked here.
+/// A frame header without the length and checksums, which this module computes and verifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     pub kind: Kind,
@@ -83,7 +83,7 @@ pub struct Header {
     pub argument: u32,
 }
 
-/// A header as it came.
+/// A decoded header with the length and checksum of its payload.
 #[derive(Debug, Clone, Copy)]
 pub struct Received {
     pub header: Header,
@@ -96,10 +96,10 @@ impl Header {
         Self { kind, flags: 0, call: 0, stream, argument }
     }
 
-    /// Writes the frame; the payload comes in parts.
+    /// Appends the frame to `out`. The payload is the concatenation of the two slices.
     pub fn put(&self, payload: [&[u8]; 2], out: &mut Vec<u8>) {
         let length = payload[0].len() + payload[1].len();
-        assert!(length <= PAYLOAD_BYTES_MAX, "BUG: a frame of {length} bytes");
+        assert!(length <= PAYLOAD_BYTES_MAX, "BUG: frame payload of {length} bytes exceeds the limit");
         let checksum = payload.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, part));
         let begin = out.len();
         out.extend_from_slice(&(length as u32).to_le_bytes());

@@ -1,34 +1,36 @@
-//! The first words of a connection: who is there, what is spoken, and the proof of a shared secret.
+//! Connection handshake: identifies the nodes, negotiates the protocol version and verifies the shared
+//! secret.
 //!
-//! A greeting, the same from both sides, little endian:
+//! Both sides send a hello message with this layout. Integers are little-endian.
 //!
 //! ```text
 //!  0   8  "TIDEMARK"
-//!  8  u16 lowest and          10 u16 highest version of the protocol; in the answer both are the one that is spoken
-//! 12  u8  lane: 0 prompt, 1 bulk
-//! 13  u8  1: proofs follow
-//! 14  u16 why the connection ends with this greeting; 0: it does not
-//! 16  u64 cluster, 0: none yet
-//! 24  u64 the sender's node, 0: none yet
-//! 32  u64 the node it expects to reach, 0: any
-//! 40  u64 features, one bit each; in the answer those of both. There are none so far
-//! 48  i64 its clock, ns since 1970
-//! 56  16  random bytes
-//! 72  u32 bytes of requests it takes at a time
-//! 76  u32 the same of urgent ones
-//! 80  u32 n: bytes of later versions, not more than 1,024
-//! 84  n
-//! 84+n u32 crc32c of all before
+//!  8  u16 lowest protocol version; in the reply, the negotiated version
+//! 10  u16 highest protocol version; in the reply, the negotiated version
+//! 12  u8  lane: 0 = low latency, 1 = bulk
+//! 13  u8  1 if proofs follow
+//! 14  u16 rejection code, or 0 if the connection is accepted
+//! 16  u64 cluster ID, or 0 if not assigned yet
+//! 24  u64 sender's node ID, or 0 if not assigned yet
+//! 32  u64 node ID that the sender expects to reach, or 0 for any
+//! 40  u64 feature bits (none defined yet); in the reply, those that both sides support
+//! 48  i64 sender's wall clock, in nanoseconds since the Unix epoch
+//! 56  16  random nonce
+//! 72  u32 request window, in bytes
+//! 76  u32 urgent request window, in bytes
+//! 80  u32 n: length of the extension, at most 1,024
+//! 84  n   extension, reserved for later versions
+//! 84+n u32 crc32c of all preceding bytes
 //! ```
 //!
-//! A proof is HMAC-SHA-256 of the role, "dialler " or "acceptor", and both greetings. It keeps strangers out; who alters
-//! bytes on their way is kept out by TLS.
+//! A proof is the HMAC-SHA-256 of the role string ("dialler " for the client, "acceptor" for the server) and
+//! both hello messages. It authenticates the peer. Only TLS protects against tampering in transit.
 
 use std::fmt;
 
 use ring::hmac;
 
-/// The versions of the protocol that are spoken here.
+/// Protocol versions that this build supports.
 const VERSIONS: std::ops::RangeInclusive<u16> = 1..=1;
 
 const MAGIC: &[u8; 8] = b"TIDEMARK";
@@ -37,38 +39,38 @@ const LATER_BYTES_MAX: usize = 1024;
 const CHECKSUM_BYTES: usize = 4;
 const PROOF_BYTES: usize = 32;
 
-/// Which write is newer is decided by clocks: nodes whose clocks differ by more do not speak to each other.
+/// Nodes with a larger clock skew reject each other, because clocks determine which write wins.
 const CLOCKS_APART_MAX_NS: u64 = 300_000_000_000;
 
-/// What a connection is for.
+/// The traffic class of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
-    /// What others wait for.
+    /// Latency-sensitive calls.
     Prompt,
-    /// What may fill the connection.
+    /// Large transfers that may saturate the connection.
     Bulk,
 }
 
-/// The requests a side takes at a time, in bytes.
+/// Limits on the total size of in-flight requests that a node accepts on one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
     pub request_bytes: u32,
     pub urgent_bytes: u32,
 }
 
-/// What one side says of itself.
+/// The information that a node sends about itself in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// 0: it belongs to none yet.
+    /// 0 if the node has not joined a cluster yet.
     pub cluster: u64,
-    /// 0: it has no number yet.
+    /// 0 if the node has no ID yet.
     pub node: u64,
     pub wall_ns: i64,
     pub room: Room,
     pub nonce: [u8; 16],
 }
 
-/// Known to every node of a cluster.
+/// The secret shared by all nodes of a cluster.
 #[derive(Clone)]
 pub struct Secret(hmac::Key);
 
@@ -78,20 +80,20 @@ impl Secret {
     }
 }
 
-/// Why there is no connection.
+/// The reason that a handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Refused {
     Version,
     Cluster,
     Node,
     Clock,
-    /// One side has a shared secret, the other none.
+    /// Only one side has a shared secret.
     Unproven,
     Secret,
-    /// Not this protocol.
+    /// The peer does not speak this protocol.
     Foreign,
     Damaged,
-    /// For a reason of a later version.
+    /// A rejection code from a later protocol version.
     Other(u16),
 }
 
@@ -99,7 +101,7 @@ impl Refused {
     const TOLD: [Self; 6] =
         [Self::Version, Self::Cluster, Self::Node, Self::Clock, Self::Unproven, Self::Secret];
 
-    /// As it is told to the other side; 0: it is not.
+    /// Returns the rejection code sent to the peer, or 0 if this error is never sent.
     fn number(self) -> u16 {
         match self {
             Self::Other(number) => number,
@@ -115,15 +117,20 @@ impl Refused {
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Version => "the two releases have no version of the protocol in common",
-            Self::Cluster => "it belongs to another cluster",
-            Self::Node => "another node has this address now",
-            Self::Clock => "the two clocks are more than five minutes apart",
-            Self::Unproven => "one node has a shared secret (nodes.shared-secret), the other has none",
+            Self::Version => "the two nodes have no protocol version in common",
+            Self::Cluster => "the peer belongs to a different cluster",
+            Self::Node => "a different node now uses this address",
+            Self::Clock => "the clocks of the two nodes differ by more than five minutes",
+            Self::Unproven => "only one of the two nodes has a shared secret (nodes.shared-secret)",
             Self::Secret => "the two nodes have different secrets (nodes.shared-secret)",
-            Self::Foreign => "this is not the protocol between nodes; is TLS on at one end only?",
-            Self::Damaged => "bytes of the greeting were changed on their way",
-            Self::Other(number) => return write!(f, "for reason {number} of a later version"),
+            Self::Foreign => {
+                "the peer does not speak the RPC protocol; check that TLS is enabled on both nodes or \
+                 on neither"
+            }
+            Self::Damaged => "the handshake message was corrupted in transit",
+            Self::Other(number) => {
+                return write!(f, "the peer rejected the handshake with unknown code {number}");
+            }
         })
     }
 }
@@ -160,7 +167,7 @@ impl Greeting {
         out
     }
 
-    /// Of bytes that are as long as they say.
+    /// Decodes a hello message. `bytes` must have the length that the message declares.
     fn read(bytes: &[u8]) -> Result<Self, Refused> {
         let (said, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(Refused::Damaged)?;
         if crc32c::crc32c(said) != u32::from_le_bytes(*checksum) {
@@ -192,31 +199,31 @@ enum Role {
     Acceptor,
 }
 
-/// What is to come next.
+/// The input that the handshake expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Awaited {
     Greeting,
-    /// What follows its fixed part.
+    /// The extension and checksum that follow the fixed part, with their total length.
     RestOfGreeting(usize),
     Proof,
     Nothing,
 }
 
-/// One side's way to a connection. The caller sends [`output`](Self::output), then reads exactly what it
-/// [`needs`](Self::needs), and so on.
+/// Handshake state machine for one side of a connection. The caller alternates between sending
+/// [`output`](Self::output) and reading exactly [`bytes_needed`](Self::bytes_needed) bytes.
 pub struct Handshake {
     role: Role,
     own: Greeting,
     secret: Option<Secret>,
     awaited: Awaited,
     output: Vec<u8>,
-    /// The greetings as they went over the wire, the dialler's first.
+    /// Both encoded hello messages, the client's first.
     said: Vec<u8>,
     heard: Vec<u8>,
     peer: Option<Greeting>,
 }
 
-/// What both sides know after it.
+/// The result of a successful handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Agreed {
     pub lane: Lane,
@@ -224,7 +231,7 @@ pub struct Agreed {
 }
 
 impl Handshake {
-    /// Of the side that asks. `expected`: the node it wants to reach, 0 is any.
+    /// Starts the client side. `expected` is the ID of the node to reach, or 0 for any node.
     pub fn dial(identity: Identity, secret: Option<Secret>, lane: Lane, expected: u64) -> Self {
         let mut handshake = Self::new(Role::Dialler, identity, secret, lane, expected);
         handshake.output = handshake.own.bytes();
@@ -232,7 +239,7 @@ impl Handshake {
         handshake
     }
 
-    /// Of the side that answers.
+    /// Starts the server side.
     pub fn accept(identity: Identity, secret: Option<Secret>) -> Self {
         Self::new(Role::Acceptor, identity, secret, Lane::Prompt, 0)
     }
@@ -244,12 +251,13 @@ impl Handshake {
         Self { role, own, secret, awaited: Awaited::Greeting, output, said, heard, peer }
     }
 
-    /// Bytes to be sent now, also after a refusal.
+    /// Takes the bytes to send now. They must be sent even after an error, because they may hold the
+    /// rejection.
     pub fn output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
 
-    /// How many bytes must come next; 0: that was all.
+    /// Returns the number of bytes to read next, or 0 if the handshake is complete.
     pub fn needs(&self) -> usize {
         match self.awaited {
             Awaited::Greeting => FIXED_BYTES,
@@ -263,7 +271,7 @@ impl Handshake {
         self.awaited == Awaited::Proof
     }
 
-    /// Takes as many bytes as were needed.
+    /// Processes input, which must be exactly [`bytes_needed`](Self::bytes_needed) bytes long.
     pub fn hear(&mut self, bytes: &[u8]) -> Result<(), Refused> {
         match self.awaited {
             Awaited::Greeting => {
@@ -291,7 +299,7 @@ impl Handshake {
         }
     }
 
-    /// The acceptor answers a greeting.
+    /// Validates the client's hello and queues the server's reply.
     fn greet(&mut self, peer: Greeting) -> Result<(), Refused> {
         let judged = self.judge(&peer);
         self.own.refused = judged.err().map_or(0, Refused::number);
@@ -311,7 +319,7 @@ impl Handshake {
         Ok(())
     }
 
-    /// The version to be spoken.
+    /// Checks that the peer is compatible and returns the protocol version to use.
     fn judge(&self, peer: &Greeting) -> Result<u16, Refused> {
         let own = &self.own;
         let version = own.versions.1.min(peer.versions.1);
@@ -331,7 +339,7 @@ impl Handshake {
         }
     }
 
-    /// The dialler hears its answer.
+    /// Validates the server's reply.
     fn greeted(&mut self, peer: Greeting) -> Result<(), Refused> {
         if peer.refused != 0 {
             return Err(Refused::from_number(peer.refused));
@@ -354,7 +362,7 @@ impl Handshake {
         Ok(())
     }
 
-    /// What was agreed, once nothing more is needed.
+    /// Returns the result, or `None` if the handshake is not complete.
     pub fn agreed(self) -> Option<Agreed> {
         let peer = self.peer.filter(|_| self.awaited == Awaited::Nothing)?;
         Some(Agreed { lane: peer.lane, peer: peer.identity })
@@ -384,7 +392,8 @@ mod tests {
         (!text.is_empty()).then(|| Secret::new(text.as_bytes()))
     }
 
-    /// Lets both sides speak until they are done; what each came to. `altered`: a bit of what the dialler hears.
+    /// Runs both sides until neither makes progress and returns their results. `flipped_bit` selects a bit to
+    /// corrupt in the client's input.
     fn meet(mut sides: [Handshake; 2], altered: Option<usize>) -> [Result<Agreed, Refused>; 2] {
         let mut pipes: [Vec<u8>; 2] = Default::default();
         let mut refused = [None, None];

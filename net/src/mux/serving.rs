@@ -1,4 +1,4 @@
-//! The acceptor's side: requests in, answers out.
+//! Server state machine of a connection: receives requests and sends responses.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,28 +9,28 @@ use super::frame::{GOES_ON, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
 use super::handshake::Room;
 use super::{Reason, Refusal};
 
-/// What came. Its bytes are [`Serving::payload`].
+/// An event received from the client. [`ServerState::payload`] returns its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
-    /// A request of this size begins, with its first bytes.
+    /// Starts a request of `size` bytes. The payload holds its first bytes.
     Call { stream: u32, call: u16, size: u32 },
-    /// More of its bytes.
+    /// Carries more bytes of a request.
     Request { stream: u32 },
-    /// Nobody waits for the answer. A request that is not whole yet has ended.
+    /// The client canceled the call. If the request was incomplete, the stream has already been ended.
     GivenUp { stream: u32 },
-    /// No new calls.
+    /// The client will start no new calls on this connection.
     Leaving(Reason),
 }
 
 #[derive(Debug)]
 struct Call {
     size: u32,
-    /// Bytes of the request that are to come.
+    /// Number of request bytes not yet received.
     left: u32,
     ends_ms: Option<u64>,
-    /// Of the answer, not yet on their way.
+    /// Response chunks that have not been completely framed.
     pieces: VecDeque<Vec<u8>>,
-    /// Bytes of the first piece that are.
+    /// Number of bytes of the first chunk already framed.
     sent: usize,
     answer: Allowance,
     end: Option<End>,
@@ -40,24 +40,24 @@ struct Call {
 
 #[derive(Debug, Clone, Copy)]
 enum End {
-    /// After its pieces.
+    /// The response ends after its queued chunks.
     Whole,
     Refused(Refusal),
 }
 
-/// One side of a connection.
+/// The server side of a connection.
 #[derive(Debug)]
 pub struct Serving {
     pub wire: Wire,
     calls: BTreeMap<u32, Call>,
-    /// The last stream that was begun, urgent and other ones.
+    /// The most recent stream ID of each class (urgent, normal).
     last: [u32; 2],
     requests: [Requests; 2],
     turns: Turns,
-    /// Streams whose pieces are all on their way.
+    /// Streams whose queued chunks have all been framed.
     drained: Vec<u32>,
     now_ms: u64,
-    /// The head of a CALL is not of its request.
+    /// Offset of the request bytes in the last payload. It skips the prefix of a CALL frame.
     payload_at: usize,
 }
 
@@ -66,7 +66,7 @@ fn class(stream: u32) -> usize {
 }
 
 impl Serving {
-    /// `room`: what this side has said it takes.
+    /// Creates the state. `limits` must be the limits that this side advertised in the handshake.
     pub fn new(room: Room, now_ms: u64) -> Self {
         Self {
             wire: Wire::new(now_ms),
@@ -84,7 +84,7 @@ impl Serving {
         !self.calls.is_empty()
     }
 
-    /// Reads what came; `None`: more must come.
+    /// Returns the next event, or `None` if more input is needed.
     pub fn hear(&mut self) -> Result<Option<Asked>, Reason> {
         while let Some(header) = self.wire.frame()? {
             self.payload_at = 0;
@@ -95,7 +95,7 @@ impl Serving {
                 _ => {}
             }
             let Some(call) = self.calls.get_mut(&stream) else {
-                // What was under way when the stream ended.
+                // Ignore frames that were in flight when their stream ended.
                 if stream == 0 || stream > self.last[class(stream)] {
                     return Err(Reason::Malformed);
                 }
@@ -147,7 +147,7 @@ impl Serving {
         Ok(Asked::Call { stream, call, size })
     }
 
-    /// The bytes of what was heard last.
+    /// Returns the payload of the last event.
     pub fn payload(&self) -> &[u8] {
         &self.wire.payload()[self.payload_at..]
     }
@@ -162,12 +162,12 @@ impl Serving {
         }
     }
 
-    /// Whether pieces of the answer wait for their way.
+    /// Returns whether the stream has response chunks waiting to be sent.
     pub fn is_full(&self, stream: u32) -> bool {
         self.calls.get(&stream).is_some_and(|call| !call.pieces.is_empty())
     }
 
-    /// Takes a piece of an answer; `false`: nobody waits for it.
+    /// Queues a response chunk. Returns `false` if the call has been canceled or has ended.
     pub fn send(&mut self, stream: u32, piece: Vec<u8>) -> bool {
         let Some(call) = self.calls.get_mut(&stream).filter(|call| !call.is_given_up && call.end.is_none())
         else {
@@ -180,7 +180,7 @@ impl Serving {
         true
     }
 
-    /// Ends an answer, after its pieces or instead of them.
+    /// Ends a response after its queued chunks. If `code` is set, discards the chunks and resets the stream.
     pub fn end(&mut self, stream: u32, refusal: Option<Refusal>) {
         let Some(call) = self.calls.get_mut(&stream).filter(|call| call.end.is_none()) else { return };
         call.end = Some(refusal.map_or(End::Whole, End::Refused));
@@ -200,7 +200,8 @@ impl Serving {
         }
     }
 
-    /// Streams whose askers have ceased to wait: they are given up. Call about once a second.
+    /// Cancels the calls whose deadline has passed and returns their stream IDs. Call it about once per
+    /// second.
     pub fn overdue(&mut self, now_ms: u64) -> Vec<u32> {
         self.now_ms = now_ms;
         let is_over = |call: &Call| !call.is_given_up && call.ends_ms.is_some_and(|ends_ms| ends_ms < now_ms);
@@ -210,7 +211,7 @@ impl Serving {
         over
     }
 
-    /// Makes frames, as many as should be on their way now.
+    /// Writes pending frames until the output buffer is full.
     pub fn fill(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         self.wire.put_own();
@@ -221,12 +222,12 @@ impl Serving {
         }
     }
 
-    /// Streams that can take another piece now, and could not before.
+    /// Returns the streams that have become ready for another chunk since the last call.
     pub fn take_drained(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.drained)
     }
 
-    /// One frame of an answer, if there is one.
+    /// Writes the next frame of a response, if there is one.
     fn put_answer(&mut self, stream: u32) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         call.has_turn = false;
@@ -240,7 +241,7 @@ impl Serving {
                 let rest = &piece[call.sent..];
                 let next = &rest[..rest.len().min(most)];
                 if next.is_empty() {
-                    // Until the asker has taken more.
+                    // Wait for the client to grant more credit.
                     return;
                 }
                 let is_piece = next.len() == rest.len();
@@ -248,7 +249,7 @@ impl Serving {
                 let flags = if is_piece { 0 } else { GOES_ON } | if is_last { LAST } else { 0 };
                 self.wire.put(Header { flags, ..Header::new(Kind::Data, stream, 0) }, [next, &[]]);
                 let spent = call.answer.spend(next.len());
-                assert!(spent.is_ok(), "BUG: more was sent than the asker takes");
+                assert!(spent.is_ok(), "BUG: sent more response bytes than the client granted");
                 call.sent += next.len();
                 if is_piece {
                     call.pieces.pop_front();

@@ -1,5 +1,5 @@
-//! Two ends over a pipe that gives bytes in any pieces, stands still and is altered, from a seed. Every call ends once, with its
-//! own bytes, and at the end nobody holds anything.
+//! Seeded tests of a client and a server connected by a pipe that splits, stalls and corrupts data. Every
+//! call must end exactly once with the right bytes, and no state may be left over.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -12,7 +12,7 @@ use super::serving::{Asked, Serving};
 use super::{Reason, Refusal};
 
 const ROOM: Room = Room { request_bytes: 150_000, urgent_bytes: 20_000 };
-/// Bytes of an answer that may wait at the asker.
+/// Number of response bytes that the client may buffer.
 const ANSWER_ROOM: u32 = 10_000;
 
 struct Random(u64);
@@ -24,7 +24,7 @@ impl Random {
     }
 }
 
-/// The bytes of a request, or of an answer's piece: nobody else's look like them.
+/// Returns a byte pattern that identifies a request or a response chunk.
 fn content(call: u16, piece: usize, length: usize) -> Vec<u8> {
     let block: Vec<u8> =
         (0..=255).map(|at: u8| at.wrapping_mul(31) ^ call as u8 ^ (piece << 3) as u8).collect();
@@ -33,20 +33,20 @@ fn content(call: u16, piece: usize, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// Lengths of the pieces that answer a call.
+/// Returns the chunk lengths of the response to a call.
 fn answer_of(call: u16) -> Vec<usize> {
     let mut random = Random(u64::from(call));
     (0..random.below(5)).map(|_| [1, 100, 9_999, 80_000][random.below(4)]).collect()
 }
 
-/// What the asker knows of a call.
+/// The client's record of an open call.
 struct Open {
     call: u16,
     pieces: Vec<usize>,
     piece: Vec<u8>,
 }
 
-/// What the other side does for one.
+/// The server's record of an open call.
 struct Work {
     call: u16,
     size: usize,
@@ -65,7 +65,7 @@ struct Pair {
     given_up: usize,
     refused: usize,
     now_ms: u64,
-    /// A bit to be altered, by its place among all that goes to the asker.
+    /// Position of a bit to flip in the stream from the server to the client.
     altered: Option<usize>,
     passed: usize,
 }
@@ -106,7 +106,7 @@ impl Pair {
         }
     }
 
-    /// Bytes to the side that answers.
+    /// Delivers a random number of bytes to the server and handles its events.
     fn carry_requests(&mut self) -> Result<(), Reason> {
         self.asking.fill(self.now_ms);
         let space = self.serving.wire.space();
@@ -145,7 +145,7 @@ impl Pair {
                 assert_eq!(
                     work.request,
                     content(work.call, 0, work.size),
-                    "a request arrives as it was sent"
+                    "request bytes differ from those sent"
                 );
                 let pieces = answer_of(work.call).into_iter().enumerate();
                 work.pieces = pieces.map(|(at, length)| content(work.call, at + 1, length)).collect();
@@ -173,7 +173,7 @@ impl Pair {
         }
     }
 
-    /// Bytes to the side that asks.
+    /// Delivers a random number of bytes to the client and handles its events.
     fn carry_answers(&mut self) -> Result<(), Reason> {
         self.serving.fill(self.now_ms);
         self.serving.take_drained();
@@ -195,12 +195,12 @@ impl Pair {
                     open.piece.extend_from_slice(self.asking.payload());
                     if is_piece && !open.piece.is_empty() {
                         let want = content(open.call, open.pieces.len() + 1, open.piece.len());
-                        assert!(open.piece == want, "a piece arrives as it was sent");
+                        assert!(open.piece == want, "chunk bytes differ from those sent");
                         open.pieces.push(open.piece.len());
                         open.piece.clear();
                     }
                     if is_last {
-                        assert_eq!(open.pieces, answer_of(open.call), "an answer ends with its last piece");
+                        assert_eq!(open.pieces, answer_of(open.call), "response has the wrong chunks");
                         self.open.remove(&stream);
                         self.answered += 1;
                     } else {
@@ -238,7 +238,7 @@ impl Pair {
         }
     }
 
-    /// Goes on without new calls until all have ended.
+    /// Runs without starting new calls until all calls have ended.
     fn finish(&mut self) -> Result<(), Reason> {
         for _ in 0..200_000 {
             if !self.asking.is_busy() && !self.serving.is_busy() {
@@ -246,7 +246,7 @@ impl Pair {
             }
             self.step(false)?;
         }
-        panic!("calls wait for each other: {} at one end, {} at the other", self.open.len(), self.work.len());
+        panic!("deadlock: {} calls open on the client, {} on the server", self.open.len(), self.work.len());
     }
 }
 
@@ -289,11 +289,11 @@ fn an_urgent_call_passes_what_fills_the_connection() {
     asking.ask(question(2, false, 140_000)).unwrap();
     asking.fill(0);
     let before = asking.wire.unsent().len();
-    assert!(before < 2 * PAYLOAD_BYTES_MAX, "no more is made than should be on its way");
+    assert!(before < 2 * PAYLOAD_BYTES_MAX, "the output buffer exceeds its limit");
     asking.ask(question(3, true, 100)).unwrap();
     asking.wire.sent(before);
     asking.fill(0);
-    // The number of the call in the first frame's header.
+    // Byte 6 of the first frame's header is the method number.
     assert_eq!(asking.wire.unsent()[6], 3);
 }
 
@@ -310,7 +310,7 @@ fn a_side_that_says_nothing_is_asked_and_then_given_up() {
     assert_eq!(asking.wire.silent_ms(4_000), 3_000);
     assert_eq!(asking.wire.tick(11_000, true), Err(Reason::Silent));
 
-    // Its answer is a sign of life.
+    // A PONG resets the timeout.
     let mut serving = Serving::new(ROOM, 0);
     let ping = asking.wire.unsent().to_vec();
     serving.wire.space()[..ping.len()].copy_from_slice(&ping);
