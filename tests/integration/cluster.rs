@@ -1,4 +1,4 @@
-//! Three real nodes are one database, whoever of them is gone for a while.
+//! Tests of a three-node cluster of real processes, including node failures and restarts.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,7 +10,7 @@ use crate::support::{Client, Load, Node, free_port, load, wait_until};
 
 const COUNT: &str = "SELECT count(v), sum(u) FROM m";
 
-/// The span of a shard group, seconds.
+/// Shard group duration, in seconds.
 const WEEK: u64 = 7 * 86_400;
 
 pub fn three_nodes() -> [Node; 3] {
@@ -22,7 +22,7 @@ pub fn three_nodes() -> [Node; 3] {
 }
 
 fn have_caught_up(nodes: &[Node; 3]) {
-    wait_until("all have caught up", || are_up(nodes));
+    wait_until("all nodes have caught up", || are_up(nodes));
 }
 
 /// Waits until these nodes know that all three vote. The cluster then survives the loss of any node.
@@ -35,12 +35,12 @@ pub fn wait_for_three_voters<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
     }
 }
 
-/// Whether no node knows of one that lacks anything: each answers from its own copies.
+/// Returns whether every node reports all nodes as up to date, so that each reads from its own replicas.
 pub fn are_up(nodes: &[Node; 3]) -> bool {
     nodes.iter().all(|node| node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6)
 }
 
-/// Points of twenty series, so that all shards have some.
+/// Returns 100 points for each of 20 series, enough to reach every shard.
 fn lines(from: u64) -> String {
     (from..from + 100)
         .flat_map(|at| (0..20).map(move |host| format!("m,h=h{host} v={at},u={at}i {at}\n")))
@@ -51,11 +51,11 @@ fn write(node: &Node, level: &str, lines: &str) -> u16 {
     node.client().write(&format!("db=d&precision=s&consistency={level}"), lines).status
 }
 
-/// The same answer from every node, with so many points.
+/// Asserts that every node counts `points` points.
 fn all_have(nodes: &[&Node], points: u64) {
     for node in nodes {
         let answer = node.client().query("d", COUNT);
-        assert!(answer.contains(&format!(",{points},")), "{points} points, not {answer}");
+        assert!(answer.contains(&format!(",{points},")), "expected {points} points, got {answer}");
     }
 }
 
@@ -69,27 +69,27 @@ fn three_nodes_answer_alike_while_one_is_gone_and_when_it_is_back() {
     second.kill();
     all_have(&[&first, &third], 2_000);
     let servers = || third.client().query("", "SHOW SERVERS");
-    wait_until("it is listed as silent", || servers().matches("\"silent for ").count() == 2);
+    wait_until("the killed node is listed as unreachable", || {
+        servers().matches("\"silent for ").count() == 2
+    });
     assert_eq!(write(&first, "one", &lines(100)), 204);
     let refused = write(&third, "all", &lines(200));
-    assert_eq!(refused, 503, "an owner is gone");
-    // What is taken stays, though the answer does not wait for it any more.
+    assert_eq!(refused, 503, "a replica is down");
+    // Live replicas still store the failed write, but the response does not wait for them.
     for node in [&first, &third] {
-        wait_until("the owners that are there have it", || {
-            node.client().query("d", COUNT).contains(",6000,")
-        });
+        wait_until("the live replicas have the write", || node.client().query("d", COUNT).contains(",6000,"));
     }
 
     second.start_again();
     let is_back = || second.client().query("d", COUNT).contains(",6000,");
-    let took = wait_until("the node that was away has all points", is_back);
+    let took = wait_until("the restarted node has all points", is_back);
     assert!(took < Duration::from_secs(20), "{took:?}");
     all_have(&[&first, &second, &third], 6_000);
     wait_until("all are listed as up", || servers().matches("\"up\"").count() == 6);
     assert_eq!(servers().matches("\"leader\"").count(), 1, "{}", servers());
 }
 
-/// What is asked of one node and of three.
+/// Queries whose results are compared between a single node and a cluster.
 const QUESTIONS: [&str; 24] = [
     "SELECT count(f), mean(f), sum(i), min(f), max(i), spread(f) FROM m",
     "SELECT count(s), count(b), count(distinct(s)) FROM m",
@@ -117,7 +117,7 @@ const QUESTIONS: [&str; 24] = [
     "SHOW RETENTION POLICIES ON e",
 ];
 
-/// Some weeks of twenty series with all types of fields.
+/// Returns several weeks of points for 20 series, with fields of every type.
 fn mixed_lines() -> String {
     let line = |at: u64| {
         let (host, time) = (at % 20, 1_600_000_000 + at * 1_200);
@@ -133,15 +133,16 @@ fn mixed_lines() -> String {
     (0..2_000).map(line).collect()
 }
 
-/// The rows of all answers. For a moment after a node has died, others cannot say that they have its last writes.
+/// Returns the results of all queries without the staleness warning. The warning appears briefly after a node
+/// dies, because the others cannot confirm that they have its last writes.
 fn answers(node: &Node) -> Vec<String> {
     let answers = QUESTIONS.iter().map(|question| node.client().query("d", question));
     answers.map(|answer| answer.replace(MAY_LACK_ROWS, "")).collect()
 }
 
-/// What an answer says beside its rows when every node that has them was away or lacks last writes.
-pub const MAY_LACK_ROWS: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"rows written in the last moments may be \
-    missing: no node that holds them has caught up yet\"}]";
+/// The warning in a response when every replica was down or is missing recent writes.
+pub const MAY_LACK_ROWS: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written rows \
+    may be missing: no replica has caught up yet\"}]";
 
 #[test]
 fn three_nodes_answer_as_one_whoever_of_them_is_gone() {
@@ -159,14 +160,14 @@ fn three_nodes_answer_as_one_whoever_of_them_is_gone() {
             assert_eq!(found, *expected, "{when}: {question}");
         }
     };
-    nodes.iter().for_each(|node| check(node, "all are there"));
+    nodes.iter().for_each(|node| check(node, "all nodes up"));
     for gone in 0..3 {
         nodes[gone].kill();
         for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != gone) {
-            check(node, &format!("node {} is gone, node {} answers", gone + 1, at + 1));
+            check(node, &format!("node {} is down, querying node {}", gone + 1, at + 1));
         }
         nodes[gone].start_again();
-        check(&nodes[gone], "it is back");
+        check(&nodes[gone], "after the restart");
         have_caught_up(&nodes);
     }
 }
@@ -175,16 +176,18 @@ fn three_nodes_answer_as_one_whoever_of_them_is_gone() {
 fn a_statement_on_one_node_holds_on_the_next_and_survives_its_leader() {
     let [mut first, second, third] = three_nodes();
     first.client().query("", "CREATE DATABASE d");
-    assert_eq!(write(&second, "one", &lines(0)), 204, "the next node knows the database at once");
+    assert_eq!(write(&second, "one", &lines(0)), 204, "the second node sees the database immediately");
     wait_for_three_voters([&first, &second, &third]);
     first.kill();
-    wait_until("the others decide without it", || {
+    wait_until("the remaining nodes commit without the leader", || {
         second.client().query("", "CREATE DATABASE e");
         second.client().query("", "SHOW DATABASES").contains("[\"e\"]")
     });
-    wait_until("the third hears of it", || third.client().query("", "SHOW DATABASES").contains("[\"e\"]"));
+    wait_until("the third node sees the new database", || {
+        third.client().query("", "SHOW DATABASES").contains("[\"e\"]")
+    });
     first.start_again();
-    wait_until("it learns what was decided", || {
+    wait_until("the restarted node sees the new database", || {
         first.client().query("", "SHOW DATABASES").contains("[\"e\"]")
     });
 }
@@ -205,7 +208,7 @@ fn a_listener_writes_at_the_level_of_its_configuration() {
         let point = br#"{"metric":"m","timestamp":1500000000,"value":2,"tags":{"h":"a"}}"#;
         Client { address: format!("127.0.0.1:{port}") }.request("POST", "/api/put", &[], point).status
     };
-    wait_until("all take it", || ports.map(put) == [204, 204]);
+    wait_until("writes succeed at both consistency levels", || ports.map(put) == [204, 204]);
     third.kill();
     assert_eq!(ports.map(put), [204, 503]);
     second.client().query_until("d", "SELECT value FROM m", ",2]]");
@@ -216,10 +219,8 @@ fn a_node_that_joins_without_a_port_for_the_others_does_not_start() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = taken.local_addr().expect("a local address").to_string();
     let refused = Node::refusal_to_join(&address, "127.0.0.1:1");
-    assert!(
-        refused.contains(&format!("a node that joins others needs its port for them: {address}")),
-        "{refused}"
-    );
+    let expected = format!("cannot join the cluster: failed to listen on bind-address {address}");
+    assert!(refused.contains(&expected), "{refused}");
 }
 
 #[test]
@@ -232,8 +233,8 @@ fn two_of_three_go_on_after_all_were_killed_and_one_may_have_moved() {
     nodes[2].bind_address = format!("127.0.0.1:{}", free_port());
     nodes[0].start_again();
     nodes[2].start_again();
-    wait_until("they write together", || write(&nodes[2], "quorum", &lines(100)) == 204);
-    wait_until("they decide together", || {
+    wait_until("a quorum write succeeds", || write(&nodes[2], "quorum", &lines(100)) == 204);
+    wait_until("a metadata change commits", || {
         !nodes[0].client().query("", "CREATE DATABASE e").contains("error")
     });
     all_have(&[&nodes[0], &nodes[2]], 4_000);
@@ -261,7 +262,7 @@ fn nodes_find_each_other_when_all_of_them_have_new_addresses() {
     all_have(&nodes.each_ref(), 4_000);
 }
 
-/// It is an upgrade where `TIDEMARK_BINARY` names an earlier release.
+/// Also tests a rolling upgrade if `TIDEMARK_BINARY` points to an earlier release.
 #[test]
 fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
     let mut nodes = three_nodes();
@@ -282,7 +283,7 @@ fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
                 wait_for_three_voters(&nodes[at..]);
             });
             for client in others.iter().cycle().take_while(|_| !restart.is_finished()) {
-                // Every fourth begins a group.
+                // Every fourth batch starts a new shard group.
                 let reply = client
                     .write("db=d&precision=s&consistency=quorum", &lines(batches.load(Relaxed) * WEEK / 4));
                 assert_eq!(reply.status, 204, "node {} restarts: {}", at + 1, reply.body);
@@ -294,7 +295,7 @@ fn no_write_and_no_question_fails_while_nodes_are_restarted_in_turn() {
     }
     let points = format!(",{},", batches.into_inner() * 2_000);
     for node in &nodes {
-        wait_until("it has every point", || node.client().query("d", COUNT).contains(&points));
+        wait_until("the node has every point", || node.client().query("d", COUNT).contains(&points));
     }
 }
 
@@ -331,7 +332,7 @@ fn nothing_acknowledged_at_quorum_is_lost_when_nodes_are_killed_in_turn() {
         }
     });
     let stored = || clients.each_ref().map(load::read_all);
-    wait_until("all copies are equal", || stored().windows(2).all(|pair| pair[0] == pair[1]));
+    wait_until("all replicas are equal", || stored().windows(2).all(|pair| pair[0] == pair[1]));
     clients.iter().for_each(|client| load.check(client, &format!("nodes were killed, seed {seed}")));
-    assert!(load.acknowledged() > 10, "{} batches are no load", load.acknowledged());
+    assert!(load.acknowledged() > 10, "only {} batches were acknowledged", load.acknowledged());
 }

@@ -1,6 +1,6 @@
-//! Whole clusters in one thread, from a seed: clients write and delete through any node while something goes wrong ([`faults`]).
-//! Meanwhile others ask, and must see whatever was acknowledged some seconds ago, or a warning. Then all is well again, and
-//! soon every node must show everything.
+//! Seeded, single-threaded simulation of a cluster. Clients write and delete through random nodes while
+//! [`faults`] are injected. Concurrent queries must return everything acknowledged more than a few seconds
+//! earlier, or carry a warning. After each fault ends, every node must soon return all data.
 
 mod faults;
 
@@ -29,39 +29,40 @@ use faults::Fault;
 
 pub const NODES: usize = 3;
 const CLIENTS: u64 = 3;
-/// Changes of a client in one round.
+/// Maximum number of writes and deletes per client in one workload run.
 const CHANGES_MAX: u64 = 12;
 const ROUNDS_MAX: u64 = 4;
-/// Between two loads while something is wrong.
+/// Maximum pause between workload runs while a fault is active.
 const PAUSE_MAX_MS: u64 = 20_000;
 
 const STACK_BYTES: usize = 64 << 20;
 
-/// A measurement whose fields nobody knows beforehand.
+/// A measurement whose fields are created concurrently during the run.
 const NEW_FIELDS: &str = "new";
 
-/// Two writes of a point through different nodes are in the order of time if so long lies between them.
+/// Writes to the same point through different nodes are ordered correctly if they are at least this far
+/// apart.
 const APART: Duration = Duration::from_millis(10);
-/// A client that hears nothing for so long asks another node.
+/// A client abandons a request after this long.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// What was acknowledged so long ago is in every answer, unless that says otherwise.
+/// A write acknowledged this long ago must appear in every result that has no warning.
 const SEEN_AFTER: Duration = Duration::from_secs(5);
-/// Copies for new owners wait until writes have ended, and come one after the other.
+/// Generous because shard copies to new owners start only after writes stop, and run one at a time.
 const COPIED_MAX: Duration = Duration::from_secs(600);
-/// When nothing is wrong any more every node shows everything after so long.
+/// Every node must return all data within this time after a fault ends.
 const RECOVERED_MAX: Duration = Duration::from_secs(10);
 
 const SHAPE: Shape =
     Shape { series: 6, lines: 12, line_ns: 3_600_000_000_000, start_ns: 1_704_067_200_000_000_000 };
 
-/// Less than nodes may be away.
+/// Shorter than many outages, so that hints expire.
 const HINTS_AGE: Duration = Duration::from_secs(2);
 
 const LEVELS: [Consistency; 4] = [Consistency::Any, Consistency::One, Consistency::Quorum, Consistency::All];
 
-const GONE: &str = "the node is gone";
+const GONE: &str = "the node was killed";
 
-/// What happened in all runs.
+/// Event counts of one run.
 #[derive(Debug, Default)]
 struct Tally {
     acknowledged: u64,
@@ -70,23 +71,23 @@ struct Tally {
     warnings: u64,
     fields: u64,
     conflicts: u64,
-    /// By the death of the node that was asked.
+    /// Requests that failed because their coordinator was killed.
     cut_short: u64,
     replaced: u64,
     moved: u64,
-    /// Cores that knew of writes which nobody kept any more for a node that lacked them.
+    /// Number of cores that recorded gaps (writes whose hints were dropped).
     gaps: u64,
     kills: u64,
     faults: Vec<Fault>,
     recovery_ms_max: u64,
 }
 
-/// Where a node stands, whether it runs or not.
+/// The state of a node that persists across restarts.
 struct Seat {
     address: SocketAddr,
     disk: SimDisk,
     clock_ahead_ns: i64,
-    /// With what ends when it is killed.
+    /// The running node and a sender that is dropped when the node is killed.
     running: Option<(Running, flume::Sender<()>)>,
 }
 
@@ -103,15 +104,15 @@ pub struct World {
     network: Network,
     seats: RefCell<Vec<Seat>>,
     book: RefCell<Book>,
-    /// What was done to each batch, in order: when it was acknowledged, ns.
+    /// The operations on each batch, in order, keyed by writer and batch number.
     history: RefCell<BTreeMap<(u64, u64), Vec<Done>>>,
-    /// A node that somebody waits for a client to ask.
+    /// A node that is about to be killed. The sender is dropped when a client next sends it a request.
     awaited: RefCell<Option<(usize, flume::Sender<()>)>>,
     tally: RefCell<Tally>,
-    /// The node that the fault of this round strikes.
+    /// The node targeted by the current fault.
     troubled: Cell<usize>,
     is_founded: Cell<bool>,
-    /// In some runs nodes are away for longer than writes are kept for them.
+    /// Set in some runs, so that outages outlast the hints.
     hints_age: Option<Duration>,
     is_told: bool,
 }
@@ -170,13 +171,13 @@ impl World {
         let place =
             Place { network: self.network.clone(), address, join: join.join(","), hints_age: self.hints_age };
         let node = Node::start_among(&machine.runtime(), &disk, cores, Around::Cluster(place)).await;
-        let node = Rc::new(node.map_err(|error| format!("node {} does not start: {error}", at + 1))?);
+        let node = Rc::new(node.map_err(|error| format!("node {} failed to start: {error}", at + 1))?);
         let (life, alive) = flume::bounded(0);
         self.seats.borrow_mut()[at].running = Some((Running { node, machine, alive }, life));
         Ok(())
     }
 
-    /// Ends a node as it stands; with a cut of the power what was not synced is gone.
+    /// Kills a node. A power loss also discards its unsynced data.
     pub fn kill(&self, at: usize, is_power: bool) {
         let Some((running, _life)) = self.seats.borrow_mut()[at].running.take() else { return };
         self.tell(|| format!("node {} is killed{}", at + 1, if is_power { " by a power cut" } else { "" }));
@@ -187,19 +188,20 @@ impl World {
         self.tally.borrow_mut().kills += 1;
     }
 
-    /// A node loses its disk, and another takes its place.
+    /// Replaces a node with a new one that has an empty disk.
     async fn replace(&self, at: usize, cores: usize) -> Result<(), String> {
         let runtime = self.simulation.runtime();
-        // What only one node has goes with its disk.
+        // Wait for replication, because data that only this node has would be lost.
         self.copied().await?;
-        // A moment after the start only the first votes: with its disk all would be lost.
+        // Right after startup the first node is the only voter, so losing its disk would lose the cluster.
         runtime.sleep(Duration::from_secs(5)).await;
-        let old = self.running(at).ok_or("it runs")?.node.cores().node();
+        let old = self.running(at).ok_or("node is not running")?.node.cores().node();
         self.kill(at, true);
         self.seats.borrow_mut()[at].disk = SimDisk::new(self.simulation.now_ns());
         self.start(at, cores).await?;
         self.tally.borrow_mut().replaced += 1;
-        let (text, helper) = (format!("DROP SERVER {old}"), self.running((at + 1) % NODES).ok_or("it runs")?);
+        let helper = self.running((at + 1) % NODES).ok_or("node is not running")?;
+        let text = format!("DROP SERVER {old}");
         for _ in 0..40 {
             let dropped = self.ask(&helper, async { helper.node.query(0, &text).await }).await;
             self.tell(|| format!("{text}: {:?}", dropped.as_ref().map(|_| ())));
@@ -208,26 +210,27 @@ impl World {
             }
             runtime.sleep(Duration::from_millis(500)).await;
         }
-        Err(format!("{text} does not succeed"))
+        Err(format!("{text} failed after all retries"))
     }
 
-    /// Until every shard has all its copies again, and no node lacks anything.
+    /// Waits until every shard is fully replicated and no node is lagging.
     pub async fn copied(&self) -> Result<(), String> {
         let lacking = || {
-            let data = self.running(0).expect("it runs").node.cores().view().current();
+            let data = self.running(0).expect("node is running").node.cores().view().current();
             data.live_shards().any(|(_, shard)| shard.moves()) || wants_owners(&data, &[])
         };
         for _ in 0..COPIED_MAX.as_secs() {
-            let is_behind = |at| !self.running(at).expect("it runs").node.cores().lag().behind.is_empty();
+            let is_behind =
+                |at| !self.running(at).expect("node is running").node.cores().lag().behind.is_empty();
             if !lacking() && self.gaps().await == 0 && !(0..NODES).any(is_behind) {
                 return Ok(());
             }
             self.simulation.runtime().sleep(Duration::from_secs(1)).await;
         }
-        Err("some shards lack copies".to_owned())
+        Err("some shards are still under-replicated".to_owned())
     }
 
-    /// A shard goes to another node.
+    /// Proposes moving a random shard to another node.
     async fn move_shard(&self, random: &mut Random) {
         let Some(running) = self.running(0) else { return };
         let cores = running.node.cores();
@@ -245,7 +248,7 @@ impl World {
         self.tally.borrow_mut().moved += u64::from(moved.is_ok());
     }
 
-    /// Cores that know of gaps.
+    /// Returns the number of cores that have recorded gaps or fail to report their status.
     async fn gaps(&self) -> u64 {
         let mut count = 0;
         for at in 0..NODES {
@@ -266,7 +269,7 @@ impl World {
         self.seats.borrow()[at].running.as_ref().map(|(running, _)| running.clone())
     }
 
-    /// What a client hears from a node: nothing if that ends first.
+    /// Runs a client request on a node. Fails if the node is killed or the request times out.
     async fn ask<T>(
         &self,
         running: &Running,
@@ -279,10 +282,10 @@ impl World {
         let asked = pin!(asked);
         let asked = running.machine.hosting(asked);
         let answer = self.simulation.runtime().timeout(PATIENCE, or(gone, asked)).await;
-        answer.unwrap_or_else(|| Err("no answer".to_owned()))
+        answer.unwrap_or_else(|| Err("request timed out".to_owned()))
     }
 
-    /// A client's changes, each through any node that runs.
+    /// Runs one client's writes and deletes, each through a random running node.
     async fn change(self: Rc<Self>, writer: u64, mut random: Random) {
         let runtime = self.simulation.runtime();
         for _ in 0..random.below(CHANGES_MAX) {
@@ -297,15 +300,15 @@ impl World {
             }
             let (at, running) = &up[random.below(up.len() as u64) as usize];
             if self.awaited.borrow().as_ref().is_some_and(|(awaited, _)| awaited == at) {
-                // Whoever waits for it is woken.
+                // Dropping the sender wakes the task that kills this node.
                 self.awaited.take();
             }
             let core = random.below(running.node.count() as u64) as usize;
-            // Below quorum a node that is cut off may be the only one to have it, or to know of it.
+            // Below quorum, a partitioned node may be the only one that has or knows of the write.
             let mut is_known = true;
             let result = match change.content {
                 Content::Version(version) => {
-                    // What is only a hint is lost when hints are given up.
+                    // Skip level `any` if hints expire, because a write stored only as a hint would be lost.
                     let levels = &LEVELS[usize::from(self.hints_age.is_some())..];
                     let level = levels[random.below(levels.len() as u64) as usize];
                     is_known = level.required(NODES) > 1 || *at != self.troubled.get();
@@ -344,7 +347,8 @@ impl World {
         }
     }
 
-    /// Several clients may think of a name at once, each with another type: whoever is first decides it, for all nodes.
+    /// Writes a new field with a random type. Clients may pick the same name concurrently, and the first
+    /// write must determine the type on all nodes.
     async fn write_new_field(&self, running: &Running, core: usize, random: &mut Random) {
         let name = self.simulation.now_ns() / 400_000_000;
         let value = ["1i", "1.5", "true", "\"text\""][random.below(4) as usize];
@@ -359,7 +363,7 @@ impl World {
         tally.conflicts += u64::from(written.is_err_and(|error| error.contains("already exists as type")));
     }
 
-    /// What a batch may look like to somebody who asks from this moment on.
+    /// Returns the contents of a batch that a query started at `start_ns` may observe.
     fn may_be_seen(&self, writer: u64, number: u64, begun_ns: u64) -> Vec<Content> {
         let history = self.history.borrow();
         let done = history.get(&(writer, number)).map_or(&[][..], |done| done);
@@ -374,7 +378,7 @@ impl World {
         seen
     }
 
-    /// Asks while the load goes on.
+    /// Runs queries and checks their results until all writers have finished.
     async fn read(self: Rc<Self>, until: Rc<Cell<u64>>, mut random: Random) -> Result<(), String> {
         let runtime = self.simulation.runtime();
         while until.get() > 0 {
@@ -395,7 +399,7 @@ impl World {
                 .borrow()
                 .judge_by(stored, |writer, number, _| self.may_be_seen(writer, number, begun_ns));
             judged.map_err(|wrong| {
-                format!("node {} answered at {} ms: {wrong}", at + 1, begun_ns / 1_000_000)
+                format!("query on node {} at {} ms: {wrong}", at + 1, begun_ns / 1_000_000)
             })?;
         }
         Ok(())
@@ -413,11 +417,11 @@ impl World {
         Rc::clone(self).read(left, Random::new(random.next())).await
     }
 
-    /// Everything, as each node shows it.
+    /// Checks that all nodes return the same data and that it matches the oracle.
     async fn look(&self) -> Result<(), String> {
         let (mut first, mut first_fields): (Option<Stored>, _) = (None, None);
         for at in 0..NODES {
-            let running = self.running(at).ok_or("a node is missing")?;
+            let running = self.running(at).ok_or("a node is not running")?;
             let stored = self.ask(&running, running.node.read_all(0)).await;
             let stored = stored.map_err(|error| format!("node {}: {error}", at + 1))?;
             self.book.borrow().judge(stored.clone()).map_err(|wrong| format!("node {}: {wrong}", at + 1))?;
@@ -442,7 +446,7 @@ impl World {
             }
             if *first_fields.get_or_insert_with(|| fields.clone()) != fields {
                 return Err(format!(
-                    "node {} has other new fields: {fields:?}, not {first_fields:?}",
+                    "new fields differ on node {}: got {fields:?}, expected {first_fields:?}",
                     at + 1
                 ));
             }
@@ -462,7 +466,7 @@ impl World {
                     return Ok(());
                 }
                 Err(wrong) if took_ns > RECOVERED_MAX.as_nanos() as u64 => return Err(wrong),
-                Err(wrong) => self.tell(|| format!("not yet: {wrong}")),
+                Err(wrong) => self.tell(|| format!("not recovered yet: {wrong}")),
             }
             runtime.sleep(Duration::from_millis(500)).await;
         }
@@ -475,9 +479,9 @@ async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
         world.start(at, 1 + random.below(2) as usize).await?;
     }
     let copies = [1, 2, 2, 3, 3, 3][random.below(6) as usize];
-    let first = world.running(0).ok_or("it has just been started")?;
+    let first = world.running(0).ok_or("node is not running")?;
     first.node.query(0, &format!("CREATE DATABASE db WITH REPLICATION {copies}")).await?;
-    world.tell(|| format!("{copies} copies"));
+    world.tell(|| format!("replication factor {copies}"));
     for _ in 0..1 + random.below(ROUNDS_MAX) {
         if copies > 1 && random.below(6) == 0 {
             world.replace(random.below(NODES as u64) as usize, 1 + random.below(2) as usize).await?;
@@ -494,10 +498,10 @@ async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
             world.load(&mut random).await?;
             let pause = Duration::from_millis(random.below(PAUSE_MAX_MS));
             if let Some(mended) = world.simulation.runtime().timeout(pause, trouble.recv_async()).await {
-                break mended.map_err(|_| "a panic")??;
+                break mended.map_err(|_| "the fault task panicked")??;
             }
         }
-        // Clients do not wait until a node has found its feet.
+        // Sometimes send requests before the node has finished recovering.
         if random.below(3) == 0 {
             world.load(&mut random).await?;
         }
@@ -510,7 +514,7 @@ async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
     let catalogues: Vec<_> =
         (0..NODES).filter_map(|at| Some(world.running(at)?.node.cores().view().current())).collect();
     match catalogues.iter().find(|data| data.index == catalogues[0].index && **data != catalogues[0]) {
-        Some(other) => Err(format!("catalogues differ: {other:?} and {:?}", catalogues[0])),
+        Some(other) => Err(format!("cluster metadata differs: {other:?} and {:?}", catalogues[0])),
         None => Ok(()),
     }
 }
@@ -535,7 +539,7 @@ fn three_nodes_run_the_same_way_every_time_from_one_seed() {
     });
 }
 
-/// Futures of a whole cluster are deep.
+/// Runs a test on a thread with a large stack, which the deeply nested futures of a cluster need.
 pub fn with_a_deep_stack(test: impl FnOnce() + Send + 'static) {
     let tested = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(test);
     if let Err(failure) = tested.expect("a thread").join() {
@@ -543,7 +547,7 @@ pub fn with_a_deep_stack(test: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Of one seed it is told what happens.
+/// Returns whether a single seed is being replayed, which enables tracing.
 fn is_one() -> bool {
     let is_set = |name| std::env::var_os(name).is_some();
     is_set("TIDEMARK_CLUSTER_SEED") && !is_set("TIDEMARK_CLUSTER_SEEDS")
@@ -566,7 +570,7 @@ fn try_seeds() {
         let failure = match ran {
             Ok(Ok(())) => None,
             Ok(Err(wrong)) => Some(wrong),
-            Err(_) => Some("a panic, told above".to_owned()),
+            Err(_) => Some("panicked (see the output above)".to_owned()),
         };
         if let Some(failure) = failure {
             println!("seed {seed}, after {:?}: {failure}", world.tally.borrow().faults);
@@ -575,12 +579,12 @@ fn try_seeds() {
         let tally = world.tally.borrow();
         for (name, count) in [
             ("acknowledged", tally.acknowledged),
-            ("refused", tally.refused),
+            ("failed", tally.refused),
             ("fields", tally.fields),
             ("conflicts", tally.conflicts),
-            ("answers", tally.answers),
+            ("queries", tally.answers),
             ("warnings", tally.warnings),
-            ("cut short", tally.cut_short),
+            ("interrupted", tally.cut_short),
             ("kills", tally.kills),
             ("replaced", tally.replaced),
             ("moved", tally.moved),
@@ -595,7 +599,8 @@ fn try_seeds() {
     println!("{count} seeds from {first}: {sum:?}, {faults:?}");
     assert!(
         failed.is_empty(),
-        "seeds {failed:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim a_cluster -- --nocapture",
+        "seeds {failed:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim \
+         cluster_survives_random_faults -- --nocapture",
         failed[0]
     );
     assert!(

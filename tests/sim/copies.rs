@@ -1,4 +1,4 @@
-//! Copies of a shard that are not what they should be are mended by the cluster itself.
+//! Tests of rebalancing and of the automatic repair of corrupt or divergent replicas.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,26 +13,26 @@ use crate::owners::row;
 
 pub const ROWS: i64 = 2_000;
 
-/// Three nodes, and a series of long ago.
+/// Starts three nodes and writes one series to a historical shard.
 pub async fn begin(world: &World, copies: usize) {
     for at in 0..NODES {
         world.start(at, 1).await.expect("starts");
     }
-    let first = world.running(0).expect("it runs").node;
+    let first = world.running(0).expect("node is running").node;
     first.query(0, &format!("CREATE DATABASE db WITH REPLICATION {copies}")).await.expect("created");
     let lines: String =
         (0..ROWS).map(|at| format!("m v={}i {}\n", at * 7_919 % 10_007, at * 1_000)).collect();
     first.write_at(Consistency::All, 0, &lines).await.expect("written");
 }
 
-/// Waits until every node says that a field has so many values.
+/// Waits until every node returns `rows` values for a field. Panics after `timeout`.
 pub async fn all_have(world: &World, field: &str, rows: i64, time: Duration) {
     let runtime = world.simulation.runtime();
     let end_ns = runtime.monotonic_ns() + time.as_nanos() as u64;
     loop {
         let mut answers = Vec::new();
         for at in 0..NODES {
-            let node = world.running(at).expect("it runs").node;
+            let node = world.running(at).expect("node is running").node;
             let answer = node.query(0, &format!("SELECT {field} FROM m")).await;
             answers.push(
                 answer.map(|answer| answer.series.iter().map(|series| series.rows() as i64).sum::<i64>()),
@@ -61,7 +61,7 @@ pub fn simulated<T: Future<Output = ()> + 'static>(test: impl FnOnce(Rc<World>) 
 fn nodes_that_join_later_get_their_share_of_what_is_there() {
     simulated(async |world| {
         world.start(0, 2).await.expect("starts");
-        let first = world.running(0).expect("it runs").node;
+        let first = world.running(0).expect("node is running").node;
         first.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("created");
         const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
         let lines: String =
@@ -100,12 +100,12 @@ fn a_damaged_copy_is_replaced_with_another_ones() {
         files.iter().for_each(|(path, bytes)| disk.flip(path, bytes.len() / 2, 4));
         let damaged = data_files(&disk);
         world.start(1, 1).await.expect("starts");
-        // At first others answer for it.
+        // Other replicas serve the node's queries at first.
         world.simulation.runtime().sleep(Duration::from_secs(10)).await;
         all_have(&world, "v", ROWS, Duration::from_secs(120)).await;
-        world.copied().await.expect("all copies are there again");
+        world.copied().await.expect("replication is restored");
         all_have(&world, "v", ROWS, Duration::from_secs(1)).await;
-        assert!(data_files(&disk).iter().all(|file| !damaged.contains(file)), "they are gone");
+        assert!(data_files(&disk).iter().all(|file| !damaged.contains(file)), "corrupt files remain");
     });
 }
 
@@ -114,13 +114,13 @@ fn copies_that_differ_are_put_together() {
     simulated(async |world| {
         begin(&world, 2).await;
         let key = SeriesKey::build(b"m", &[]);
-        let data = world.running(0).expect("it runs").node.cores().view().current();
+        let data = world.running(0).expect("node is running").node.cores().view().current();
         let policy = data.retention_policy("db", "").expect("a policy");
         let group = policy.group_at(2).expect("a group");
         let shard = group.shard_for(key.hash());
-        // Each of them has a row that the other one never got.
+        // Give each replica a row that the other one does not have.
         for (owner, field) in shard.serving().zip(["v", "w"]) {
-            let nodes = (0..NODES).map(|at| world.running(at).expect("it runs").node);
+            let nodes = (0..NODES).map(|at| world.running(at).expect("node is running").node);
             let node = nodes.into_iter().find(|node| node.cores().node() == owner.0).expect("an owner");
             let mut batch = row(&key, field, 2);
             batch.set_version(node.cores().version());

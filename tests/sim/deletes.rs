@@ -1,4 +1,4 @@
-//! Deletes on a node that is alone.
+//! Tests of deletes on a single node.
 
 use tidemark::runtime::sim::Simulation;
 use tidemark_engine::disk::sim::SimDisk;
@@ -7,7 +7,8 @@ use crate::node::Node;
 
 const CORES: usize = 3;
 
-/// Simulated time stands still here: the delete comes in the very nanosecond of the start.
+/// Simulated time does not advance here, so the delete has the same timestamp as the startup. It must not be
+/// mistaken for a delete from before the restart.
 #[test]
 fn a_delete_right_after_the_start_is_not_taken_for_one_of_the_former_run() {
     for seed in 0..60 {
@@ -23,7 +24,7 @@ fn a_delete_right_after_the_start_is_not_taken_for_one_of_the_former_run() {
             let node = Node::start(&own, &disk, CORES).await.expect("starts again");
             let core = seed as usize % CORES;
             node.query(core, "DELETE FROM m").await.expect("deleted");
-            let left = node.query(core, "SELECT v FROM m").await.expect("asked");
+            let left = node.query(core, "query succeeds").await.expect("asked");
             assert_eq!(left.series.len(), 0, "seed {seed}: the delete was acknowledged");
         });
     }

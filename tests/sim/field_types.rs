@@ -1,4 +1,4 @@
-//! A field with values of several types, and when a field's type is freed.
+//! Tests of fields with values of several types, and of when deletes free a field's type.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ async fn write_checked(node: &Node, time: i64, value: Value) {
     cores.write(cores.core_of(shard).expect("an owner"), vec![write]).await.expect("written");
 }
 
-/// Returns whether the node accepts a line. Only a type conflict may keep it from doing so.
+/// Returns whether the node accepts a line. Panics on any error other than a type conflict.
 async fn accepts(node: &Node, core: usize, line: &str) -> bool {
     let written = node.write_at(Consistency::All, core, line).await;
     written.inspect_err(|error| assert!(error.to_string().contains("type conflict"), "{error}")).is_ok()
@@ -112,7 +112,7 @@ fn a_write_that_overlaps_a_drop_leaves_no_type_without_values() {
             zip(first.query(0, &drop), overlapping).await.0.expect("dropped");
             let is_accepted = accepts(&first, 0, &format!("m{round} v=3.5 2")).await;
             let stored = cells(&last, &format!("SELECT v FROM m{round}")).await;
-            // Only a value that is still there may keep the new type out.
+            // The new type may be rejected only if a value of the old type still exists.
             assert!(stored.ends_with(if is_accepted { "3.5" } else { "1i" }), "round {round}: {stored}");
         }
     });
@@ -184,7 +184,7 @@ fn a_type_is_freed_on_every_node() {
             for at in 0..NODES {
                 assert!(accepts(&node(&world, at), 0, &floats()).await);
             }
-            // Simulated time: the clocks of the nodes agree only to some milliseconds, and order the delete.
+            // Clocks order the delete after the writes, and they agree only to within a few milliseconds.
             world.simulation.runtime().sleep(Duration::from_millis(100)).await;
             node(&world, 1).query(0, statement).await.expect("deleted");
             for at in 0..NODES {
@@ -225,7 +225,7 @@ fn a_node_that_missed_a_delete_frees_the_type_when_it_returns() {
         first.query(0, "DELETE FROM m").await.expect("deleted");
         first.write_at(Consistency::Quorum, 0, "m v=3.5 3").await.expect("written");
         world.start(2, 1).await.expect("starts again");
-        // Simulated time, in which the hints are delivered.
+        // Wait, in simulated time, for the hints to be delivered.
         world.simulation.runtime().sleep(Duration::from_secs(20)).await;
         assert!(accepts(&node(&world, 2), 0, "m v=4.5 4").await);
         assert_eq!(cells(&node(&world, 2), "SELECT v FROM m").await, "3.5 4.5");

@@ -1,4 +1,4 @@
-//! The power goes in a node's first start, at each change of its disk in turn.
+//! Tests of a power loss at each disk operation of a node's first startup.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,25 +12,27 @@ use tidemark_net::socket::sim::{Faults, Network};
 use crate::cluster::with_a_deep_stack;
 use crate::node::{Around, Node, Place};
 
-/// What a cut leaves of unsynced bytes differs by the seed.
+/// The seed determines which unsynced bytes survive a power loss.
 const SEEDS: u64 = 3;
 
-/// Runs a case for every change of a first start, until it says that the start had ended before the cut.
+/// Runs `case` with a power loss at each successive disk change, until it returns `false` because startup
+/// finished first.
 fn at_every_change(case: impl AsyncFn(Simulation, SimDisk) -> bool + Copy + Send + 'static) {
     with_a_deep_stack(move || {
         for seed in 0..SEEDS {
             let was_cut = |change: &u64| {
-                println!("seed {seed}, cut at change {change}");
+                println!("seed {seed}, power loss at change {change}");
                 let (simulation, disk) = (Simulation::new(seed), SimDisk::new(seed * 1_000 + change));
                 disk.stop_at_change(*change, Stopped::Hangs);
                 simulation.clone().block_on(async move { case(simulation, disk).await })
             };
-            assert!((0..).take_while(was_cut).count() > 10, "a start changes more than that");
+            assert!((0..).take_while(was_cut).count() > 10, "startup made too few disk changes");
         }
     });
 }
 
-/// Starts a node until its disk stops, and answers with what is left there. `None`: the start ended first.
+/// Starts a node, cuts the power when its disk stops, and returns the crashed disk. Returns `None` if startup
+/// finishes first.
 async fn cut_start(simulation: &Simulation, disk: SimDisk, around: Around) -> Option<SimDisk> {
     let machine = simulation.machine();
     let cut = async {
@@ -46,7 +48,7 @@ async fn cut_start(simulation: &Simulation, disk: SimDisk, around: Around) -> Op
     was_cut.then(|| disk.crash())
 }
 
-/// A node's own id, and those of all nodes it knows.
+/// Returns the node's own ID and the IDs of all nodes in its metadata.
 fn ids(node: &Node) -> (u64, Vec<u64>) {
     (node.cores().node(), node.cores().view().current().nodes.iter().map(|node| node.id.0).collect())
 }
@@ -79,7 +81,7 @@ fn a_node_that_joins_is_counted_once() {
         runtime.sleep(Duration::from_secs(5)).await;
         assert_eq!([&first, &second].map(ids), [(1, vec![1, 2]), (2, vec![1, 2])]);
         second.query(0, "CREATE DATABASE db WITH REPLICATION 2").await.expect("created");
-        second.write_at(Consistency::All, 0, "m v=1i 1").await.expect("both take it");
+        second.write_at(Consistency::All, 0, "m v=1i 1").await.expect("both replicas accept the write");
         true
     });
 }

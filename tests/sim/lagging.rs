@@ -1,4 +1,4 @@
-//! A node hears later than the others of what was decided, and is asked meanwhile.
+//! Tests of requests to a node whose metadata lags behind the rest of the cluster.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::outages::{each_has, node, settled};
 
 const ANEW: &str = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 3";
 
-/// The third node's disk, and so its catalogue, stands still for a moment while this begins.
+/// Runs `work` while the third node's disk is paused for the first 200 ms, which delays its metadata updates.
 async fn beside_a_slow_disk(world: &World, work: impl Future<Output = ()>) {
     world.disk(2).pause();
     let resumed = async {
@@ -27,7 +27,7 @@ fn a_write_goes_where_the_statement_before_it_has_said_on_another_node() {
         simulated(async move |world| {
             settled(&world, 3).await;
             beside_a_slow_disk(&world, async {
-                node(&world, 0).query(0, statement).await.expect("decided");
+                node(&world, 0).query(0, statement).await.expect("committed");
                 node(&world, 2).write_at(One, 0, "m v=1i 1").await.expect("written");
             })
             .await;
@@ -43,8 +43,8 @@ fn a_node_that_has_not_heard_of_a_drop_acknowledges_nothing_for_the_dropped_shar
         let third = node(&world, 2);
         third.write_at(All, 0, "m v=1i 1").await.expect("written");
         world.disk(2).pause();
-        node(&world, 0).query(0, ANEW).await.expect("decided");
-        let refused = third.write_at(Quorum, 0, "m v=1i 2").await.expect_err("nobody has kept it");
+        node(&world, 0).query(0, ANEW).await.expect("committed");
+        let refused = third.write_at(Quorum, 0, "m v=1i 2").await.expect_err("no replica stored the write");
         assert_eq!(
             (refused.status(), refused.to_string().as_str()),
             (503, "write failed: the shard was dropped")
@@ -62,7 +62,7 @@ fn a_node_that_does_not_keep_up_delays_one_statement_and_is_waited_for_again_whe
         settled(&world, 3).await;
         let create_ms = async |name: &str| {
             let begun_ns = world.simulation.now_ns();
-            node(&world, 0).query(0, &format!("CREATE DATABASE {name}")).await.expect("decided");
+            node(&world, 0).query(0, &format!("committed")).await.expect("decided");
             (world.simulation.now_ns() - begun_ns) / 1_000_000
         };
         world.disk(2).pause();
@@ -84,7 +84,7 @@ fn what_select_into_wrote_is_seen_on_every_node_at_once_and_it_needs_none_that_i
     simulated(async |world| {
         settled(&world, 3).await;
         let (first, into) = (node(&world, 0), "SELECT v AS w INTO m FROM m");
-        first.write_at(All, 0, "m w=1i 0").await.expect("its type is known");
+        first.write_at(All, 0, "m w=1i 0").await.expect("registers the field type");
         beside_a_slow_disk(&world, async {
             first.query(0, into).await.expect("written");
             all_have(&world, "w", ROWS, Duration::ZERO).await;
@@ -93,6 +93,7 @@ fn what_select_into_wrote_is_seen_on_every_node_at_once_and_it_needs_none_that_i
         world.disk(1).pause();
         world.kill(2, false);
         let runtime = world.simulation.runtime();
-        runtime.timeout(Duration::from_secs(2), first.query(0, into)).await.expect("soon").expect("written");
+        let result = runtime.timeout(Duration::from_secs(2), first.query(0, into)).await;
+        result.expect("finishes in time").expect("written");
     });
 }

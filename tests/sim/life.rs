@@ -1,4 +1,5 @@
-//! The lives of one node: each starts on what the last one left, is loaded, and ends in its own way.
+//! Crash and restart simulation of a single node. Each incarnation starts from the disk that the previous one
+//! left, runs a workload, and ends with a random shutdown or fault.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -17,48 +18,48 @@ use crate::oracle::{Book, Content, Random, Shape};
 
 const LIVES_MAX: u64 = 5;
 const CLIENTS: u64 = 3;
-/// Changes of a client in one life.
+/// Maximum number of writes and deletes per client in one workload run.
 const CHANGES_MAX: u64 = 30;
-/// Changes of the disk in a life that is cut short, at most: about what a whole life makes.
+/// Maximum number of disk changes before a power loss. A complete incarnation makes about this many.
 const DISK_CHANGES_MAX: u64 = 400;
-/// Room a full disk has when it gets room again.
+/// Free space given to a full disk to let it recover.
 const ROOM_BYTES: u64 = 256 << 20;
-/// Until a full disk has been noticed, and until it has been forgotten.
+/// Time allowed for the node to detect that its disk is full, or that it has space again.
 const NOTICED: Duration = Duration::from_secs(30);
 
-/// Polls after which a client that goes away has gone.
+/// Maximum number of polls before a disconnecting client drops its request.
 const POLLS_MAX: u64 = 40;
-/// What a client that went away has asked for is done by then, or never.
+/// An abandoned request takes effect within this time or not at all.
 const UNANSWERED_MAX: Duration = Duration::from_secs(12);
-/// Fields of the rows that nobody judges.
+/// Range of field numbers in the sparse rows, which the oracle does not check.
 const ODD_FIELDS: u64 = 600;
 
 const SHAPE: Shape = Shape {
     series: 6,
     lines: 24,
-    // A batch is a day: ten batches span shard groups.
+    // Each batch covers a day, so ten batches span several shard groups.
     line_ns: 3_600_000_000_000,
     start_ns: 1_704_067_200_000_000_000,
 };
 
-/// How a life ends.
+/// How an incarnation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     /// SIGTERM.
     Clean,
-    /// The process is killed; what it wrote stays in the kernel's hands.
+    /// The process is killed. Its unsynced writes survive in the page cache.
     Kill,
-    /// The power goes at this change of the disk.
+    /// Power is lost at the nth disk change.
     Power(u64),
-    /// The so-manieth write fails.
+    /// The nth write fails.
     WriteFails(u64),
-    /// The so-manieth sync fails.
+    /// The nth sync fails.
     SyncFails(u64),
-    /// The disk has no room for a while.
+    /// The disk is temporarily full.
     Full,
 }
 
-/// What happened in all runs.
+/// Event counts across all runs.
 #[derive(Debug, Default)]
 pub struct Tally {
     lives: u64,
@@ -76,7 +77,7 @@ impl Tally {
     }
 }
 
-/// All lives of one seed; what they leave.
+/// Runs all incarnations for one seed and returns the final disk.
 pub fn run(seed: u64, tally: &mut Tally) -> Result<SimDisk, String> {
     let mut random = Random::new(seed);
     let polls_max = if random.below(3) == 0 { 6 } else { 0 };
@@ -94,12 +95,12 @@ pub fn run(seed: u64, tally: &mut Tally) -> Result<SimDisk, String> {
         let cores = 1 + random.below(3) as usize;
         let simulation = Simulation::new(random.next());
         if std::env::var_os("TIDEMARK_SIM_SEED").is_some() {
-            println!("seed {seed}, life {life}: {cores} cores, {end:?}");
+            println!("seed {seed}, incarnation {life}: {cores} cores, {end:?}");
         }
         let one =
             Life { simulation: simulation.clone(), disk: disk.clone(), cores, end, book: Rc::clone(&book) };
         let result = simulation.block_on(one.live(random.next()));
-        let told = result.map_err(|wrong| format!("life {life}, {cores} cores, {end:?}: {wrong}"))?;
+        let told = result.map_err(|wrong| format!("incarnation {life}, {cores} cores, {end:?}: {wrong}"))?;
         tally.lives += 1;
         tally.refusals += u64::from(told == Told::Refused);
         tally.fulls += u64::from(told == Told::WasFull);
@@ -109,7 +110,7 @@ pub fn run(seed: u64, tally: &mut Tally) -> Result<SimDisk, String> {
                 tally.kills += 1;
                 disk.kill()
             }
-            // After a fault either may follow.
+            // A fault may be followed by either a kill or a power loss.
             _ if random.below(4) == 0 => disk.kill(),
             _ => {
                 tally.powers += 1;
@@ -117,26 +118,27 @@ pub fn run(seed: u64, tally: &mut Tally) -> Result<SimDisk, String> {
             }
         };
     }
-    // At last everything must be there, settled or not.
+    // A final, fault-free incarnation checks that all data survived.
     let simulation = Simulation::new(random.next());
     let (cores, end) = (2, End::Clean);
     let one = Life { simulation: simulation.clone(), disk: disk.clone(), cores, end, book: Rc::clone(&book) };
-    simulation.block_on(one.live(random.next())).map_err(|wrong| format!("the last life: {wrong}"))?;
+    simulation.block_on(one.live(random.next())).map_err(|wrong| format!("final incarnation: {wrong}"))?;
     tally.acknowledged += book.borrow().certain() as u64;
     Ok(disk)
 }
 
-/// What a life came to.
+/// The outcome of an incarnation.
 #[derive(Debug, PartialEq, Eq)]
 enum Told {
     Nothing,
-    /// A fault made the node refuse writes.
+    /// A disk fault made the node reject writes.
     Refused,
-    /// The disk was full, and has been written again since.
+    /// The disk filled up, and writes resumed after space was freed.
     WasFull,
 }
 
-/// The result of a request, unless the client goes away after so many polls: then the request is dropped where it is.
+/// Polls a request at most `polls_max` times. If it has not finished by then, drops it, as a disconnecting
+/// client would, and returns `None`.
 async fn polled<T>(request: impl Future<Output = T>, polls_max: u64) -> Option<T> {
     let (mut request, mut left) = (pin!(request), polls_max);
     poll_fn(|context| {
@@ -149,7 +151,7 @@ async fn polled<T>(request: impl Future<Output = T>, polls_max: u64) -> Option<T
     .await
 }
 
-/// Rows of one series with few of very many fields each, or one with many of them.
+/// Returns rows of one series with a very wide schema: either many rows with few fields or one row with many.
 fn odd_rows(writer: u64, number: u64, random: &mut Random) -> String {
     let (rows, width) = [(0, 1), (60, 1), (6, 10), (1, 200)][random.below(4) as usize];
     let mut text = String::new();
@@ -189,8 +191,8 @@ impl Life {
     async fn serve(&self, seed: u64) -> Result<Told, String> {
         let mut random = Random::new(seed);
         let node = Rc::new(Node::start(&self.simulation, &self.disk, self.cores).await?);
-        self.judge(&node, "at the start").await?;
-        // A database that was never acknowledged may be missing.
+        self.judge(&node, "after startup").await?;
+        // The database may be missing if its creation was never acknowledged.
         node.query(0, "CREATE DATABASE db").await?;
         match self.end {
             End::WriteFails(after) => self.disk.fail_write(after),
@@ -200,7 +202,7 @@ impl Life {
         let failing = matches!(self.end, End::WriteFails(_) | End::SyncFails(_));
         let failures = self.load(&node, &mut random).await;
         if !failing && let Some(failure) = failures.first() {
-            return Err(format!("nothing was wrong with the disk, and yet: {failure}"));
+            return Err(format!("request failed on a healthy disk: {failure}"));
         }
         self.simulation.runtime().sleep(Duration::from_millis(random.below(5000))).await;
         self.judge(&node, "after the load").await?;
@@ -213,17 +215,17 @@ impl Life {
         if self.end == End::Kill {
             return Ok(told);
         }
-        let node = Rc::try_unwrap(node).map_err(|_| "a client is left".to_owned())?;
+        let node = Rc::try_unwrap(node).map_err(|_| "a client still holds the node".to_owned())?;
         match node.close().await {
-            // A disk may fail as late as now: the end says so, and nothing it did not write was acknowledged.
+            // The disk may first fail during shutdown. That error is expected and loses no acknowledged data.
             Err(error) if told == Told::Nothing && !self.disk.has_failed() => {
-                Err(format!("the end: {error}"))
+                Err(format!("shutdown failed: {error}"))
             }
             _ => Ok(told),
         }
     }
 
-    /// Lets the clients change and ask; what failed.
+    /// Runs concurrent writers and a reader, and returns the writers' errors.
     async fn load(&self, node: &Rc<Node>, random: &mut Random) -> Vec<String> {
         let (done, ended) = flume::unbounded();
         let asking = Rc::new(Cell::new(true));
@@ -235,7 +237,7 @@ impl Life {
                     let change = book.borrow_mut().begin(writer, true, &mut random);
                     let core = random.below(node.count() as u64) as usize;
                     let shape = book.borrow().shape;
-                    // Now and then a client goes away before it is answered.
+                    // Occasionally the client disconnects before it gets a response.
                     let polls_max = if random.below(6) == 0 { random.below(POLLS_MAX) } else { u64::MAX };
                     let odd = odd_rows(writer, change.number, &mut random);
                     let request = async {
@@ -254,7 +256,8 @@ impl Life {
                         Some(Err(error)) => {
                             let _ = done.send(Some(error));
                         }
-                        // What was under way may still be done. A later change would not know of it.
+                        // The abandoned request may still take effect, so wait to keep later changes ordered
+                        // after it.
                         None => runtime.sleep(UNANSWERED_MAX).await,
                     }
                     if random.below(4) == 0 {
@@ -270,7 +273,7 @@ impl Life {
             while still.get() {
                 let asked = node.query(0, "SELECT mean(v), count(s) FROM m GROUP BY sid");
                 let _ = polled(asked, random.below(10 * POLLS_MAX)).await;
-                // All their columns are many cells.
+                // Run this rarely, because the wide schema produces many cells.
                 if random.below(40) == 0 {
                     let _ = node.query(0, "SELECT * FROM odd").await;
                 }
@@ -285,7 +288,7 @@ impl Life {
             }
         }
         asking.set(false);
-        // The one who asks sees it at its next turn.
+        // Give the reader time to see the flag and exit.
         self.simulation.runtime().sleep(Duration::from_secs(1)).await;
         failures
     }
@@ -298,35 +301,40 @@ impl Life {
         self.book.borrow().judge(stored).map_err(|wrong| format!("{when}: {wrong}"))
     }
 
-    /// A write or a sync has failed: every core says so, nothing is acknowledged, everything can be read.
+    /// Checks that after a failed write or sync every core is read-only, rejects writes and still serves all
+    /// data.
     async fn check_refusal(&self, node: &Node) -> Result<Told, String> {
         let troubles = node.troubles().await;
         if troubles.len() != node.count()
             || !troubles.iter().all(|trouble| trouble.starts_with("read-only: "))
         {
-            return Err(format!("a write failed, and the cores say {troubles:?}"));
+            return Err(format!("expected all cores to be read-only after a disk error, got {troubles:?}"));
         }
         for core in 0..node.count() {
             let error = match node.write(core, "other v=1 1").await {
-                Ok(()) => return Err("a write failed, and later ones were acknowledged".to_owned()),
+                Ok(()) => return Err("a write was acknowledged after a disk error".to_owned()),
                 Err(error) => error,
             };
             if error.status() != 503 || error.retry_after().is_none() {
-                return Err(format!("a read-only node answers {}: {error}", error.status()));
+                return Err(format!(
+                    "unexpected response from a read-only node, status {}: {error}",
+                    error.status()
+                ));
             }
         }
         self.judge(node, "read-only").await?;
         Ok(Told::Refused)
     }
 
-    /// The disk fills up while clients write, and gets room again: no restart is needed.
+    /// Fills the disk during a workload, then frees space and checks that the node recovers without a
+    /// restart.
     async fn fill_up(&self, node: &Rc<Node>, random: &mut Random) -> Result<Told, String> {
         let runtime = self.simulation.runtime();
         self.disk.set_capacity(Some(self.disk.used_bytes() + (random.below(4) << 17)));
         for _ in 0..3 {
             for failure in self.load(node, random).await {
                 if !failure.contains("disk full: ") || !failure.contains(" bytes free") {
-                    return Err(format!("a full disk is told as: {failure}"));
+                    return Err(format!("unexpected error on a full disk: {failure}"));
                 }
             }
             runtime.sleep(NOTICED).await;
@@ -335,13 +343,13 @@ impl Life {
         self.disk.set_capacity(Some(self.disk.used_bytes() + ROOM_BYTES));
         runtime.sleep(NOTICED).await;
         if let Some(failure) = self.load(node, random).await.first() {
-            return Err(format!("there is room again, and yet: {failure}"));
+            return Err(format!("request failed after space was freed: {failure}"));
         }
         let troubles = node.troubles().await;
         if !troubles.is_empty() {
-            return Err(format!("there is room again, and yet the cores say {troubles:?}"));
+            return Err(format!("cores are not writable after space was freed: {troubles:?}"));
         }
-        self.judge(node, "with room again").await?;
+        self.judge(node, "after space was freed").await?;
         self.disk.set_capacity(None);
         Ok(Told::WasFull)
     }

@@ -1,8 +1,9 @@
-//! Whole nodes in one thread, from a seed: random loads, cuts of the power, kills, failing and full disks, other numbers
-//! of cores; the oracle judges after each.
+//! Seeded, single-threaded simulations of complete nodes. They combine random workloads with power losses,
+//! kills, failing and full disks, and changing core counts, and check the data against an oracle after each
+//! fault.
 //!
-//! A failure prints its seed and the command that replays it. `TIDEMARK_SIM_SEEDS` sets how many seeds are tried (60),
-//! `TIDEMARK_SIM_SEED` the first of them.
+//! A failure prints its seed and the command that replays it. `TIDEMARK_SIM_SEEDS` sets the number of seeds
+//! (default 60), and `TIDEMARK_SIM_SEED` sets the first seed.
 
 mod cluster;
 mod copies;
@@ -23,7 +24,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oracle::random::number;
 
-/// The server's own; a seventh of a simulation's time goes into the usual one.
+/// Use the server's allocator, because the system allocator takes a seventh of the simulation's run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -38,18 +39,19 @@ fn a_node_keeps_its_word_through_any_fault() {
         let failure = match run {
             Ok(Ok(_)) => continue,
             Ok(Err(wrong)) => wrong,
-            Err(_) => "a panic, told above".to_owned(),
+            Err(_) => "panicked (see the output above)".to_owned(),
         };
         panic!(
-            "seed {seed}: {failure}\nreplay: TIDEMARK_SIM_SEED={seed} cargo test --features sim --test sim a_node_keeps -- --nocapture"
+            "seed {seed}: {failure}\nreplay: TIDEMARK_SIM_SEED={seed} cargo test --features sim \
+             --test sim node_survives_random_faults -- --nocapture"
         );
     }
     println!("{count} seeds from {first}: {tally:?}");
-    // Otherwise the loads are no loads, and the faults never strike.
+    // Guard against a vacuous pass in which the workload is trivial or the faults never trigger.
     assert!(count < 50 || tally.is_rich(), "{tally:?}");
 }
 
-/// Otherwise a failure cannot be replayed, and seeds that pass here may fail elsewhere.
+/// Without determinism, failures cannot be replayed, and a seed that passes here may fail elsewhere.
 #[test]
 fn a_node_runs_the_same_way_every_time_from_one_seed() {
     for seed in 1..=4 {

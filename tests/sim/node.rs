@@ -1,5 +1,5 @@
-//! A whole node on simulated doors: catalogue, cores, write path, queries, and its way to other nodes. Only the sockets of clients
-//! are left out.
+//! A complete node on simulated I/O: meta store, cores, write path, queries and RPC. Only the client sockets
+//! are omitted.
 
 use std::cell::OnceCell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -37,18 +37,18 @@ use tidemark_net::socket::sim::Network;
 
 use crate::oracle::Stored;
 
-/// Memory of a core.
+/// Memory budget of each core.
 const CORE_BYTES: u64 = 64 << 20;
-/// Small, so that little data makes snapshots and merges.
+/// Small, so that little data triggers snapshots and compactions.
 const SNAPSHOT_BYTES: u64 = 48 << 10;
-/// Small too, so that segments are rolled, recycled and given back.
+/// Small, so that WAL segments are rolled, recycled and released.
 const SEGMENT_BYTES: u64 = 64 << 10;
 const COLD: Duration = Duration::from_millis(300);
 const FULL_COLD: Duration = Duration::from_millis(900);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_MAX: Duration = Duration::from_secs(600);
 
-/// A node whose every core may serve.
+/// A simulated node. Any of its cores can serve requests.
 pub struct Node {
     cores: Vec<NodeCore>,
 }
@@ -60,7 +60,7 @@ struct NodeCore {
     meta: Option<tidemark::meta::MetaStore>,
 }
 
-/// What is above a core: the queries that run there, and its way to other nodes.
+/// The services of one core: query executor, writer and peer connections.
 #[derive(Default)]
 struct Above {
     executor: OnceCell<Executor>,
@@ -76,26 +76,26 @@ impl Above {
     }
 }
 
-/// Who else there is.
+/// How a node is connected to other nodes.
 pub enum Around {
     Nobody,
-    /// Nodes that are reached by this; this one has a number already.
+    /// The node has a preassigned ID and reaches its peers through the given transport.
     Linked(NodeId, Rc<dyn Nodes>),
     Cluster(Place),
 }
 
-/// Where a node of a cluster stands.
+/// Network and cluster settings of a node.
 #[derive(Clone)]
 pub struct Place {
     pub network: Network,
     pub address: SocketAddr,
-    /// As `-join`.
+    /// The value of the `-join` flag.
     pub join: String,
-    /// How long a node keeps writes for others; `None`: as usual.
+    /// Maximum age of hints, or `None` for the default.
     pub hints_age: Option<Duration>,
 }
 
-/// Bytes that requests of other nodes may have on a core.
+/// Per-core memory limit for requests from other nodes.
 const REQUEST_BYTES: u64 = 32 << 20;
 
 impl NodeServices for Above {
@@ -125,7 +125,7 @@ impl NodeServices for Above {
     }
 
     fn run_continuous_queries(&self, _: String, _: String, _: i64) -> LocalFuture<Result<(), String>> {
-        Box::pin(async { Err("there are no services here".to_owned()) })
+        Box::pin(async { Err("continuous queries are not simulated".to_owned()) })
     }
 
     fn gaps(&self) -> GapClocks {
@@ -168,21 +168,22 @@ fn config(hints_age: Option<Duration>) -> Rc<Config> {
         format!("[hinted-handoff]\nmax-age = \"{}ms\"\npurge-interval = \"200ms\"\n", age.as_millis())
     });
     let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n".to_owned() + &hints;
-    Rc::new(Effective::from_text(&text, |_| None).expect("good text").config().expect("a good configuration"))
+    let effective = Effective::from_text(&text, |_| None).expect("valid TOML");
+    Rc::new(effective.config().expect("valid configuration"))
 }
 
-/// Differs for disks that were used differently, or hold different bytes.
+/// Returns a fingerprint of a disk's contents and operation counts.
 pub fn digest(disk: &SimDisk) -> (u64, u64, u64) {
     (disk.changes(), disk.reads(), BuildHasherDefault::<DefaultHasher>::new().hash_one(disk.files()))
 }
 
 impl Node {
-    /// Starts a node with so many cores on what the disk holds.
+    /// Starts a standalone node with `count` cores from the contents of `disk`.
     pub async fn start(simulation: &Simulation, disk: &SimDisk, count: usize) -> Result<Self, String> {
         Self::start_among(&simulation.runtime(), disk, count, Around::Nobody).await
     }
 
-    /// Starts one that may be one of several.
+    /// Starts a node with the given topology.
     pub async fn start_among(
         runtime: &Runtime,
         disk: &SimDisk,
@@ -222,7 +223,7 @@ impl Node {
                     wal_bytes_max: 16 * SEGMENT_BYTES,
                     cold_codec: false,
                     scrub_interval_ns: 0,
-                    // Fewer than there are, so that they are closed and opened again.
+                    // Fewer than the number of files, so that files are closed and reopened.
                     files_open_max: 4,
                 },
                 catalogue: CatalogueExchange { senders: senders.clone(), receiver },
@@ -341,7 +342,7 @@ impl Node {
         Ok(collected)
     }
 
-    /// Everything a client can read.
+    /// Returns all rows of the measurement that the oracle checks.
     pub async fn read_all(&self, core: usize) -> Result<Stored, String> {
         self.read_all_and_warnings(core).await.map(|(stored, _)| stored)
     }
@@ -351,11 +352,11 @@ impl Node {
         let mut stored = Stored::new();
         for series in &answer.series {
             let tag = String::from_utf8_lossy(&series.tags[0].1).into_owned();
-            let sid: u64 = tag.parse().map_err(|_| format!("an odd series {tag:?}"))?;
+            let sid: u64 = tag.parse().map_err(|_| format!("unexpected series {tag:?}"))?;
             for at in 0..series.rows() {
                 let cells: Vec<Cell> = series.values.iter().map(|column| column.get(at)).collect();
                 let [Cell::Time(time), Cell::Integer(v), Cell::Float(f), Cell::String(s)] = &cells[..] else {
-                    return Err(format!("an odd row {cells:?}"));
+                    return Err(format!("unexpected row {cells:?}"));
                 };
                 stored.insert((sid, *time as u64), (*v, *f, String::from_utf8_lossy(s).into_owned()));
             }
@@ -363,14 +364,14 @@ impl Node {
         Ok((stored, answer.messages.len()))
     }
 
-    /// Batches that were kept for other nodes since the start.
+    /// Returns the number of batches queued as hints since startup.
     pub fn hints_kept(&self) -> u64 {
         let mut counters = Default::default();
         self.cores.iter().for_each(|core| core.writer.backend().count(&mut counters));
         counters.hints_kept
     }
 
-    /// Why the cores would not write now, core by core.
+    /// Returns the error of each core that currently rejects writes.
     pub async fn troubles(&self) -> Vec<String> {
         let mut troubles = Vec::new();
         let cores = &self.cores[0].core.cores;
@@ -382,22 +383,22 @@ impl Node {
         troubles
     }
 
-    /// What merges and snapshots held at most was within their pools, but for one step.
+    /// Checks that the peak memory of compactions and snapshots exceeded their pool by at most one step.
     pub async fn check_pools(&self) -> Result<(), String> {
         let cores = &self.cores[0].core.cores;
         for core in 0..self.count() {
             let Ok(CoreReply::Stats(stats)) = cores.call(core, CoreRequest::Stats).await else {
-                return Err(format!("core {core} does not tell its figures"));
+                return Err(format!("core {core} did not return its statistics"));
             };
             let (peak, max) = (stats.store.compaction_pool_peak_now, stats.store.compaction_pool_max_now);
             if peak > 2 * max {
-                return Err(format!("core {core}: merges and snapshots held {peak} bytes, {max} are theirs"));
+                return Err(format!("core {core}: compactions and snapshots used {peak} bytes, limit {max}"));
             }
         }
         Ok(())
     }
 
-    /// A clean end.
+    /// Shuts the node down cleanly.
     pub async fn close(self) -> Result<(), String> {
         let told = |error: tidemark_engine::Error| error.to_string();
         for NodeCore { core, meta, .. } in self.cores {

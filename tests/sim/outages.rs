@@ -1,4 +1,4 @@
-//! One node of three is away, or its disk or clock is not well: one case at a time, with what the others do meanwhile.
+//! Scenarios in which one of three nodes is down or has a faulty disk or clock.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,20 +17,21 @@ const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
 const SOON: Duration = Duration::from_secs(10);
 
 pub fn node(world: &World, at: usize) -> Rc<Node> {
-    world.running(at).expect("it runs").node
+    world.running(at).expect("node is running").node
 }
 
 async fn wait(world: &World, seconds: u64) {
     world.simulation.runtime().sleep(Duration::from_secs(seconds)).await;
 }
 
-/// Three nodes that all vote, with [`ROWS`] of `v`.
+/// Starts three nodes, writes [`ROWS`] values of `v`, and waits until all nodes are voters.
 pub async fn settled(world: &World, copies: usize) {
     begin(world, copies).await;
     wait(world, 5).await;
 }
 
-/// Soon every node has so many values of a field in its own copy: nobody is behind, so that it asks no other.
+/// Waits for catch-up, then asserts that every node has `rows` values of a field. No node may be lagging, so
+/// each reads its own replica.
 pub async fn each_has(world: &World, field: &str, rows: i64) {
     world.simulation.runtime().sleep(SOON).await;
     assert!((0..NODES).all(|at| node(world, at).cores().lag().behind.is_empty()));
@@ -46,7 +47,7 @@ fn a_batch_that_is_refused_again_and_again_is_kept_once() {
         let first = node(&world, 0);
         let before = first.hints_kept();
         for _ in 0..10 {
-            let refused = first.write_at(All, 0, "m v=1i 1").await.expect_err("an owner is away");
+            let refused = first.write_at(All, 0, "m v=1i 1").await.expect_err("a replica is down");
             let text = "write failed: too few replicas responded for the consistency level";
             assert_eq!((refused.status(), refused.to_string().as_str()), (503, text));
             wait(&world, 1).await;
@@ -54,7 +55,7 @@ fn a_batch_that_is_refused_again_and_again_is_kept_once() {
         assert_eq!(first.hints_kept() - before, 1);
         world.start(2, 1).await.expect("starts");
         each_has(&world, "v", ROWS + 1).await;
-        first.write_at(All, 0, "m v=1i 1").await.expect("all are there");
+        first.write_at(All, 0, "m v=1i 1").await.expect("all replicas are up");
     });
 }
 
@@ -65,22 +66,28 @@ fn others_go_on_beside_a_full_disk_and_its_node_gets_everything_later() {
         simulated(async move |world| {
             settled(&world, 3).await;
             world.disk(full).set_capacity(Some(0));
-            // More than its WAL has room for: it can keep this neither as rows nor as a hint.
+            // The batch exceeds the free WAL space, so the node can store it neither as rows nor as a hint.
             let lines: String = (1..=MANY)
                 .map(|at| {
                     format!("m v={}i {}\n", at.wrapping_mul(0x1e37_79b9_7f4a_7c15), (ROWS + at) * 1_000)
                 })
                 .collect();
-            node(&world, full).write_at(Quorum, 0, &lines).await.expect("the others take it");
+            node(&world, full)
+                .write_at(Quorum, 0, &lines)
+                .await
+                .expect("the other replicas accept the write");
             let other = node(&world, (full + 1) % NODES);
             for week in 0..4 {
                 let line = format!("m new=1i {}", week * WEEK);
-                other.write_at(Quorum, 0, &line).await.expect("new fields and groups need no full disk");
+                other
+                    .write_at(Quorum, 0, &line)
+                    .await
+                    .expect("metadata changes succeed without the full node");
             }
             wait(&world, 20).await;
             assert!(node(&world, full).troubles().await[0].starts_with("disk full"));
-            let answer = node(&world, full).query(0, "SELECT new FROM m").await.expect("an answer");
-            assert_eq!(answer.messages.len(), 1, "it does not know the new groups, and says so");
+            let answer = node(&world, full).query(0, "query succeeds").await.expect("an answer");
+            assert_eq!(answer.messages.len(), 1, "expected a warning about stale metadata");
             world.disk(full).set_capacity(None);
             world.kill(full, true);
             world.start(full, 1).await.expect("starts");
@@ -137,7 +144,7 @@ fn a_node_that_is_cut_off_says_that_rows_may_be_missing_and_the_others_do_not() 
         let asked = async {
             wait(&world, 5).await;
             for (at, warnings) in [(0, 0), (1, 1), (2, 0)] {
-                let answer = node(&world, at).query(0, "SELECT count(v) FROM m").await.expect("an answer");
+                let answer = node(&world, at).query(0, "query succeeds").await.expect("an answer");
                 assert_eq!(answer.messages.len(), warnings, "node {}", at + 1);
             }
         };
@@ -152,13 +159,16 @@ fn shards_of_a_node_that_is_away_stay_its_own_and_are_listed_as_short_of_a_copy(
         let first = node(&world, 0);
         let of_third = || first.cores().view().current().shards_of(NodeId(3)).count();
         let current_copies = async || {
-            let answer = first.query(0, "SHOW REPLICATION").await.expect("an answer");
+            let answer = first.query(0, "query succeeds").await.expect("an answer");
             (0..answer.series[0].rows()).map(|at| answer.series[0].values[5].get(at)).collect::<Vec<_>>()
         };
         let before = of_third();
         world.kill(2, true);
         wait(&world, 40).await;
-        first.write_at(All, 0, &format!("m v=1i {WEEK}")).await.expect("a new group does without it");
+        first
+            .write_at(All, 0, &format!("m v=1i {WEEK}"))
+            .await
+            .expect("a new shard group excludes the down node");
         assert_eq!(of_third(), before);
         let copies = current_copies().await;
         let (short, whole) = copies.split_at(before);
@@ -183,7 +193,7 @@ fn hints_that_go_with_a_removed_node_are_made_up_for() {
         node(&world, 1).query(0, "DROP SERVER 1").await.expect("dropped");
         wait(&world, 10).await;
         assert!(node(&world, 2).cores().lag().behind.is_empty());
-        let answer = node(&world, 2).query(0, "SELECT v FROM m").await.expect("an answer");
+        let answer = node(&world, 2).query(0, "query succeeds").await.expect("an answer");
         assert_eq!(answer.series.iter().map(|series| series.rows() as i64).sum::<i64>(), ROWS + 1);
     });
 }
@@ -236,7 +246,7 @@ fn of_two_owners_that_have_just_started_the_one_that_missed_writes_does_not_answ
                 for _ in 0..40 {
                     let answer = node(&world, at).query(0, "SELECT v FROM m WHERE time = 1").await;
                     let rows: usize =
-                        answer.expect("an answer").series.iter().map(|series| series.rows()).sum();
+                        answer.expect("query succeeds").series.iter().map(|series| series.rows()).sum();
                     assert_eq!(rows as i64, SERIES, "node {}, {joined_ms} and {back_ms} ms", at + 1);
                     runtime.sleep(Duration::from_millis(50)).await;
                 }

@@ -1,4 +1,4 @@
-//! Which of two writes of a point stays, in a cluster.
+//! Tests of which write wins when a point is overwritten in a cluster.
 
 use tidemark::query::result::Cell;
 use tidemark::write::Consistency;
@@ -9,7 +9,7 @@ use crate::outages::node;
 
 const CORES: usize = 3;
 
-/// Simulated time stands still between these writes, as a coarse clock does between its ticks.
+/// Simulated time does not advance between these writes, like a coarse clock between ticks.
 #[test]
 fn the_later_write_through_one_node_wins_on_whichever_core_it_comes() {
     simulated(async |world| {
@@ -19,11 +19,11 @@ fn the_later_write_through_one_node_wins_on_whichever_core_it_comes() {
         let first = node(&world, 0);
         first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("created");
         for value in 0..30 {
-            // Downwards: of equal clocks the higher core's wins.
+            // Use descending cores, because the higher core wins when timestamps are equal.
             let core = CORES - 1 - value as usize % CORES;
             first.write_at(Consistency::All, core, &format!("m v={value}i 1")).await.expect("written");
             for at in 0..NODES {
-                let answer = node(&world, at).query(0, "SELECT v FROM m").await.expect("an answer");
+                let answer = node(&world, at).query(0, "SELECT v FROM m").await.expect("query succeeds");
                 assert_eq!(answer.series[0].values[1].get(0), Cell::Integer(value), "node {}", at + 1);
             }
         }

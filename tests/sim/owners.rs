@@ -1,4 +1,4 @@
-//! What other nodes send to a node's shards.
+//! Tests of how a shard owner handles writes from other nodes.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use tidemark_net::socket::sim::{Faults, Network};
 
 use crate::node::Node;
 
-/// One row of a series, as the node sends it that took it from a client.
+/// Returns a one-row batch in the form that a coordinator sends to replicas.
 pub fn row(series: &SeriesKey, field: &str, value: i64) -> Batch {
     let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
     let series = builder.add_series(series.hash(), &series.0);
@@ -45,17 +45,17 @@ fn a_shard_takes_what_another_node_sends_and_says_why_it_does_not() {
         let send = async |field: &str, epoch: u64| {
             let mut body = Vec::new();
             put_batch(&mut body, shard.id, group.id, epoch, row(&key, field, 2).as_bytes());
-            let answer = writes.serve(Call::Write, &body).await.expect("it is a write");
-            taken_from(&answer, 1).expect("one answer").remove(0)
+            let answer = writes.serve(Call::Write, &body).await.expect("valid write request");
+            taken_from(&answer, 1).expect("one result").remove(0)
         };
         assert_eq!(send("v", shard.epoch).await, Taken::Stored);
         assert_eq!(send("v", shard.epoch - 1).await, Taken::Moved(shard.epoch));
-        let answer = node.query(1, "SELECT v FROM m").await.expect("answers");
+        let answer = node.query(1, "SELECT v FROM m").await.expect("query succeeds");
         assert_eq!(answer.series[0].rows(), 2);
 
-        // The types that came along hold from now on.
+        // A field type introduced by a remote write is enforced from then on.
         assert_eq!(send("w", shard.epoch).await, Taken::Stored);
-        let told = node.write(1, "m w=\"text\" 3").await.expect_err("another type").to_string();
+        let told = node.write(1, "m w=\"text\" 3").await.expect_err("type conflict").to_string();
         assert!(told.contains("already exists as type integer"), "{told}");
         let field = |name: &str, field_type| FieldDefinition {
             measurement: b"m".to_vec(),
@@ -63,7 +63,7 @@ fn a_shard_takes_what_another_node_sends_and_says_why_it_does_not() {
             field_type,
         };
         let asked = put_fields(group.id, vec![field("w", FieldType::Float), field("x", FieldType::Float)]);
-        let answer = writes.serve(Call::RegisterFields, &asked).await.expect("a question");
+        let answer = writes.serve(Call::RegisterFields, &asked).await.expect("valid request");
         let held = vec![field("w", FieldType::Integer), field("x", FieldType::Float)];
         assert_eq!(fields_from(&answer), Ok(held));
 

@@ -1,4 +1,5 @@
-//! Several nodes in one thread that ask each other for data: who is asked answers as a node that has all of it.
+//! Tests of distributed queries. Every node must return the same results as a single node that has all the
+//! data.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,21 +19,21 @@ use tidemark_engine::model::NodeId;
 
 use crate::node::{Around, Node};
 
-/// What lies between the nodes.
+/// A fake network that connects the nodes.
 struct Network {
     runtime: Runtime,
     nodes: RefCell<BTreeMap<NodeId, Rc<Node>>>,
     down: RefCell<BTreeSet<NodeId>>,
-    /// Pieces that an answer still has before its connection breaks. `None`: it holds.
+    /// Number of response chunks to deliver before connections break, or `None` for no limit.
     pieces_left: Cell<Option<u64>>,
-    /// No piece of a scan comes through.
+    /// Blocks the delivery of scan chunks while set.
     is_held: Cell<bool>,
-    /// Answers being made now.
+    /// Number of requests currently being served.
     working: Cell<usize>,
     asked: Cell<usize>,
 }
 
-/// One node's way to the others.
+/// One node's connection to the fake network.
 struct Link {
     network: Rc<Network>,
     this: NodeId,
@@ -42,7 +43,7 @@ type Sent = Result<Vec<u8>, CallError>;
 
 struct Received {
     pieces: flume::Receiver<Sent>,
-    /// Dropped, it ends the work.
+    /// Dropping this sender cancels the request on the serving node.
     _end: flume::Sender<()>,
     network: Rc<Network>,
     time: Duration,
@@ -78,7 +79,7 @@ impl Pieces for Received {
             left.set(left.get().map(|left| left - 1));
             match self.network.runtime.timeout(self.time, self.pieces.recv_async()).await {
                 Some(piece) => piece.ok().transpose(),
-                None => Err(CallError::Unknown("no answer in time".to_owned())),
+                None => Err(CallError::Unknown("response timed out".to_owned())),
             }
         })
     }
@@ -96,9 +97,11 @@ impl Nodes for Link {
         }
     }
 
-    /// Here a node knows the others from the beginning.
+    /// Always fails, because all nodes in these tests know each other from the start.
     fn call_at(&self, address: String, _: Call, _: Vec<u8>, _: Duration) -> LocalFuture<Sent> {
-        Box::pin(async move { Err(CallError::NotSent(format!("nobody joins at {address}"))) })
+        Box::pin(
+            async move { Err(CallError::NotSent(format!("joining through {address} is not simulated"))) },
+        )
     }
 
     fn follow(&self, _: NodeId, _: &Data) {}
@@ -148,7 +151,7 @@ impl Nodes for Link {
 const NODES: u64 = 3;
 const HOUR: i64 = 3_600_000_000_000;
 
-/// Rows of a dozen series over two shard groups. All sums are exact, in whatever order they are made.
+/// Returns rows for 12 series that span multiple shard groups. All sums are exact in any order of addition.
 fn body() -> String {
     let mut body = String::new();
     for at in 0..600 {
@@ -161,12 +164,12 @@ fn body() -> String {
 
 struct Cluster {
     network: Rc<Network>,
-    /// Has all the data.
+    /// A standalone node with all the data, which provides the expected results.
     whole: Rc<Node>,
 }
 
 impl Cluster {
-    /// Nodes that agree on who owns what, each with its part of the rows.
+    /// Starts nodes that agree on shard ownership, each holding only the rows of its own shards.
     async fn start(simulation: &Simulation, replicas: u32) -> Self {
         let network = Rc::new(Network {
             runtime: simulation.runtime(),
@@ -181,7 +184,7 @@ impl Cluster {
             let link = Rc::new(Link { network: Rc::clone(&network), this });
             let (runtime, disk) = (simulation.runtime(), SimDisk::new(this.0));
             let node = Node::start_among(&runtime, &disk, 2, Around::Linked(this, link)).await;
-            let node = node.expect("it starts");
+            let node = node.expect("node starts");
             for id in (1..=NODES).map(NodeId) {
                 let (http_address, tcp_address) = (format!("n{id}:8086"), format!("n{id}:8088"));
                 let command = Command::SetNode {
@@ -197,7 +200,7 @@ impl Cluster {
             fill(&node, replicas).await;
             network.nodes.borrow_mut().insert(this, Rc::new(node));
         }
-        let whole = Node::start(simulation, &SimDisk::new(9), 2).await.expect("it starts");
+        let whole = Node::start(simulation, &SimDisk::new(9), 2).await.expect("node starts");
         fill(&whole, 1).await;
         Self { network, whole: Rc::new(whole) }
     }
@@ -210,10 +213,10 @@ impl Cluster {
     async fn check(&self, queries: &[&str]) {
         for text in queries {
             let want = shown(&self.whole.query(0, text).await.expect(text));
-            assert!(!want.is_empty(), "{text} has no answer");
+            assert!(!want.is_empty(), "{text} returned no rows");
             let is_down = |node: &u64| self.network.down.borrow().contains(&NodeId(*node));
             for node in (1..=NODES).filter(|node| !is_down(node)) {
-                // The second time much is known of the first.
+                // The second run uses the caches that the first one filled.
                 for _ in 0..2 {
                     let answer = self.ask(node, text).await;
                     assert_eq!(answer.map(|answer| shown(&answer)), Ok(want.clone()), "{text} at {node}");
@@ -228,7 +231,7 @@ async fn fill(node: &Node, replicas: u32) {
     write(node, &body()).await;
 }
 
-/// What is not a node's it does not take.
+/// Writes the rows that belong to the node's own shards and ignores the error for the rest.
 async fn write(node: &Node, body: &str) {
     if let Err(error) = node.write(0, body).await {
         assert!(error.to_string().contains("is on other nodes"), "{error}");
@@ -307,7 +310,7 @@ fn a_time_that_no_node_answers_for_fails_the_statement_and_is_named() {
         for text in ["SELECT v FROM m WHERE time < 100h", "SELECT count(v) FROM m", "SHOW SERIES"] {
             let error = cluster.ask(1, text).await.map(|answer| shown(&answer)).unwrap_err();
             assert!(error.starts_with("data from 1969-12-29T00:00:00Z to 1970-01-"), "{error}");
-            assert!(error.ends_with("no node that holds it answers (node 2: connection refused)"), "{error}");
+            assert!(error.ends_with("no replica is available (node 2: connection refused)"), "{error}");
         }
     });
 }
@@ -315,8 +318,8 @@ fn a_time_that_no_node_answers_for_fails_the_statement_and_is_named() {
 #[test]
 fn an_answer_that_breaks_off_is_no_answer() {
     with_cluster(1, |cluster| async move {
-        let want = shown(&cluster.ask(1, "SELECT * FROM m").await.expect("whole"));
-        // Later each time, until it no longer matters.
+        let want = shown(&cluster.ask(1, "SELECT * FROM m").await.expect("query succeeds"));
+        // Break the connection later each time, until the query succeeds.
         for pieces in 0.. {
             cluster.network.pieces_left.set(Some(pieces));
             match cluster.ask(1, "SELECT * FROM m").await {
@@ -357,7 +360,7 @@ fn a_query_that_is_dropped_ends_on_every_node() {
             true
         };
         let is_done = async { cluster.ask(1, "SELECT * FROM m").await.is_err() };
-        assert!(or(is_working, is_done).await, "it ended before it was dropped");
+        assert!(or(is_working, is_done).await, "the query finished before it was dropped");
         network.runtime.sleep(Duration::from_millis(250)).await;
         assert_eq!(network.working.get(), 0);
     });
@@ -384,8 +387,8 @@ fn a_query_is_listed_and_ended_from_every_node() {
         let nobody = cluster.ask(1, &format!("KILL QUERY {id} ON \"n3\"")).await.unwrap_err();
         assert_eq!(nobody, format!("no such query id: {id}"));
         let killed_ms = network.runtime.monotonic_ms();
-        cluster.ask(1, &format!("KILL QUERY {id} ON \"n2\"")).await.expect("ended");
-        let (answer, ended_ms) = outcome.recv_async().await.expect("an answer");
+        cluster.ask(1, &format!("KILL QUERY {id} ON \"n2\"")).await.expect("killed");
+        let (answer, ended_ms) = outcome.recv_async().await.expect("query result");
         assert_eq!(answer, Err("query interrupted".to_owned()));
         assert!(ended_ms - killed_ms < 250);
         network.runtime.sleep(Duration::from_millis(250)).await;
@@ -401,11 +404,11 @@ fn a_delete_is_carried_out_everywhere_whoever_waits_for_it_and_made_up_for_by_wh
         cluster.ask(1, &delete(1)).await.expect("deleted");
         cluster.whole.query(0, &delete(1)).await.expect("deleted");
         cluster.check(&looks).await;
-        // The client goes away as soon as it has begun.
+        // The client disconnects as soon as the delete has started.
         let (of_two, text) = (Rc::clone(&cluster.network.nodes.borrow()[&NodeId(2)]), delete(2));
         let is_pending = || !of_two.cores().view().current().pending_deletes.is_empty();
         let begun = async {
-            // The clock stands still while there is always something to do.
+            // Sleep occasionally, because simulated time does not advance while a task is runnable.
             for turn in 1.. {
                 if is_pending() {
                     break;
@@ -418,7 +421,7 @@ fn a_delete_is_carried_out_everywhere_whoever_waits_for_it_and_made_up_for_by_wh
             true
         };
         let is_done = async { of_two.query(0, &text).await.is_err() };
-        assert!(or(begun, is_done).await, "it ended before its client went away");
+        assert!(or(begun, is_done).await, "the delete finished before the client disconnected");
         cluster.whole.query(0, &text).await.expect("deleted");
         cluster.network.runtime.sleep(Duration::from_secs(1)).await;
         assert!(!is_pending());
@@ -434,12 +437,12 @@ fn a_delete_is_carried_out_everywhere_whoever_waits_for_it_and_made_up_for_by_wh
         let missed = one.cores().view().current().pending_deletes[0].clone();
         assert_eq!((&missed.left[..], missed.is_answered), (&[NodeId(3)][..], true));
 
-        // The third node is back, and its catalogue learns of it.
+        // The third node recovers, and its metadata receives the pending delete.
         cluster.network.down.replace(BTreeSet::new());
         let PendingDelete { version, asked, target, .. } = missed;
         let started = three.cores().propose(Command::StartDelete { version, asked, target }).await;
         let (id, done) = (started.expect("started").id, vec![NodeId(1), NodeId(2)]);
-        three.cores().propose(Command::NoteDelete { id, done }).await.expect("noted");
+        three.cores().propose(Command::NoteDelete { id, done }).await.expect("recorded");
         for gone in [1, 2] {
             cluster.network.down.replace(BTreeSet::from([NodeId(gone)]));
             cluster.check(&looks).await;

@@ -1,4 +1,4 @@
-//! What goes wrong in a simulated cluster, and is mended after a while.
+//! Temporary faults injected into a simulated cluster.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,20 +9,20 @@ use tidemark_engine::together::together;
 use super::{NODES, World, host};
 use crate::oracle::Random;
 
-/// How long a fault lasts at most, ms; now and then for longer than any deadline.
+/// Maximum duration of a fault. Occasionally the longer limit applies, which exceeds every timeout.
 const LENGTH_MAX_MS: u64 = 6_000;
 const LONG_MAX_MS: u64 = 40_000;
 
-/// How far a wall clock is off at most, ms: two of them are never so far apart that their nodes refuse each other.
+/// Maximum wall clock offset. It is small enough that nodes never reject each other for clock skew.
 const CLOCK_OFF_MAX_MS: u64 = 120_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     Kill,
     KillAll,
-    /// Of the road between two nodes, or of one direction.
+    /// Blocks the link between two nodes, in one or both directions.
     Cut,
-    /// Of all roads of a node.
+    /// Blocks all links of a node.
     CutOff,
     Freeze,
     DiskStalls,
@@ -44,7 +44,7 @@ impl Fault {
         Self::ClockSteps,
     ];
 
-    /// Kills are the commonest.
+    /// Picks a random fault, with extra weight on kills.
     fn any(random: &mut Random) -> Self {
         Self::ALL.get(random.below(Self::ALL.len() as u64 + 3) as usize).copied().unwrap_or(Self::Kill)
     }
@@ -61,7 +61,7 @@ impl World {
         let length = Duration::from_millis(random.below(length_max));
         self.tell(|| format!("{fault:?} at node {} for {length:?}", at + 1));
         self.tally.borrow_mut().faults.push(fault);
-        let (disk, machine) = (self.disk(at), self.running(at).ok_or("it runs")?.machine);
+        let (disk, machine) = (self.disk(at), self.running(at).ok_or("node is not running")?.machine);
         match fault {
             Fault::Kill => self.restart(at, length, &mut random).await?,
             Fault::KillAll => {
@@ -112,7 +112,7 @@ impl World {
         Ok(())
     }
 
-    /// Sets the wall clock of a node so far ahead of the true time, also for its next starts.
+    /// Sets the offset of a node's wall clock from the true time. The offset persists across restarts.
     pub fn set_clock(&self, at: usize, ahead_ms: i64) {
         self.tell(|| format!("the clock of node {} is {ahead_ms} ms ahead", at + 1));
         self.seats.borrow_mut()[at].clock_ahead_ns = ahead_ms * 1_000_000;
@@ -121,16 +121,16 @@ impl World {
         }
     }
 
-    /// Nothing reaches a node or leaves it for so long.
+    /// Partitions a node from all others for `duration`.
     pub async fn cut_off(&self, at: usize, length: Duration) {
         let others = (0..NODES).filter(|other| *other != at);
         self.cut(&others.flat_map(|other| [(at, other), (other, at)]).collect::<Vec<_>>(), length).await;
     }
 
-    /// Closes the roads from some nodes to others for so long.
+    /// Blocks the given directed links for `duration`.
     async fn cut(&self, roads: &[(usize, usize)], length: Duration) {
         for (from, to) in roads {
-            self.tell(|| format!("no way from {} to {}", from + 1, to + 1));
+            self.tell(|| format!("link from node {} to node {} is blocked", from + 1, to + 1));
             self.network.open_road(host(*from), host(*to), false);
         }
         self.simulation.runtime().sleep(length).await;
@@ -143,7 +143,8 @@ impl World {
         self.start(at, 1 + random.below(2) as usize).await
     }
 
-    /// Kills a node when it has begun to serve a client, some steps later; or after a while, if none asks it.
+    /// Kills a node `steps` scheduler steps after it starts serving a client, or after a second if no request
+    /// arrives.
     async fn kill_in_the_midst(&self, at: usize, is_power: bool, steps: u64) {
         let (sender, begun) = flume::bounded(1);
         *self.awaited.borrow_mut() = Some((at, sender));
