@@ -1,4 +1,4 @@
-//! Continuous queries run by themselves, again for late points, and go on after a restart.
+//! Tests of continuous queries: scheduled runs, recomputation for late points, and resuming after a restart.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -17,7 +17,7 @@ fn process(client: &Client, name: &str, time: i64) {
     assert_eq!(reply.status, 204, "{}", reply.body);
 }
 
-/// (window in minutes, value) of a measurement.
+/// Returns the rows of a measurement as (window start in minutes, value).
 fn windows(client: &Client, measurement: &str) -> Vec<(i64, f64)> {
     let answer = client.query("db", &format!("SELECT * FROM {measurement}"));
     let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
@@ -29,7 +29,7 @@ fn windows(client: &Client, measurement: &str) -> Vec<(i64, f64)> {
 
 #[test]
 fn a_run_at_a_given_time_computes_its_window_and_late_points_come_with_the_next() {
-    // The rounds by themselves are far apart: those asked for are seen alone.
+    // The long interval keeps scheduled runs from interfering with the manual ones.
     let node = Node::start("[continuous_queries]\nrun-interval = \"1h\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
@@ -40,7 +40,7 @@ fn a_run_at_a_given_time_computes_its_window_and_late_points_come_with_the_next(
     client.write("db=db", &format!("m v=1 {}\nm v=3 {}\n", 10 * MINUTE, 10 * MINUTE + 1));
     process(&client, "cq", 11 * MINUTE);
     assert_eq!(windows(&client, "n"), [(10, 2.0)]);
-    // Late: into a window that was computed, and into one that never was.
+    // Write late points to one window that was already computed and to one that never was.
     client.write("db=db", &format!("m v=8 {}\nm v=7 {}\n", 10 * MINUTE + 2, 4 * MINUTE));
     client.write("db=db", &format!("m v=5 {}\n", 11 * MINUTE));
     process(&client, "cq", 12 * MINUTE);
@@ -60,21 +60,21 @@ fn what_fails_is_counted_and_shown_and_made_up_for() {
         "",
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO target.autogen.n FROM m GROUP BY time(1m) END",
     );
-    // The round by itself that a new query brings, while all is well.
+    // Wait for the automatic first run of the new query before dropping its target.
     client.query_until("", "SHOW DIAGNOSTICS FOR 'continuous_queries'", "\"cq\"");
     client.query("", "DROP DATABASE target");
     client.write("db=db", &format!("m v=1 {}\n", 10 * MINUTE));
     process(&client, "cq", 11 * MINUTE);
     let shown = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
     assert!(shown.contains("database not found: target"), "{shown}");
-    assert!(client.query("", "SHOW STATS FOR 'cq'").contains("[0,1,"), "one has failed");
+    assert!(client.query("", "SHOW STATS FOR 'cq'").contains("[0,1,"), "one run failed");
     client.query("", "CREATE DATABASE target");
     process(&client, "cq", 12 * MINUTE);
     assert!(client.query("target", "SELECT * FROM n").contains("[600000000000,1]"));
     assert!(!client.query("", "SHOW DIAGNOSTICS").contains("database not found"));
 }
 
-/// The window ends, most times, before the service first sees the query.
+/// The window usually ends before the service first sees the query.
 #[test]
 fn the_window_a_query_was_created_in_is_computed() {
     let node = Node::start("[continuous_queries]\nrun-interval = \"1s\"\n");
@@ -90,7 +90,8 @@ fn the_window_a_query_was_created_in_is_computed() {
     client.query_until("db", "SELECT sum(sum) FROM n", "[0,7]");
 }
 
-/// Windows of a second: a restart, late points before and after it, and the windows of the time it was down.
+/// Uses one-second windows to check late points before and after a restart, and the windows missed during the
+/// downtime.
 #[test]
 fn after_a_kill_it_goes_on_where_it_was() {
     let mut node = Node::start("[continuous_queries]\nrun-interval = \"100ms\"\n");
@@ -112,7 +113,7 @@ fn after_a_kill_it_goes_on_where_it_was() {
         write(&client, started - 100 * SECOND);
         std::thread::sleep(Duration::from_millis(400));
     }
-    // What came late is computed, or noted to be.
+    // Wait until the late window is either computed or recorded for recomputation.
     wait_until("the late window is known", || {
         let computed =
             client.query("db", &format!("SELECT sum FROM n WHERE time < {}", started - 50 * SECOND));
@@ -123,7 +124,8 @@ fn after_a_kill_it_goes_on_where_it_was() {
     let down = now() - SECOND;
     node.start_again();
     let client = node.client();
-    // Until the first round the cores do not know what is late: then the next points of these windows have them computed.
+    // The cores cannot detect late points before the first run, so keep writing to these windows until they
+    // are recomputed.
     wait_until("every point is in its window", || {
         write(&client, down);
         let all = write(&client, started - 50 * SECOND);
@@ -139,7 +141,7 @@ fn after_a_kill_it_goes_on_where_it_was() {
     });
 }
 
-/// How many ranges of time a restart would compute.
+/// Returns the number of time ranges that would be recomputed after a restart.
 fn ranges_due_again(client: &Client) -> u64 {
     let answer = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
     let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
@@ -153,7 +155,7 @@ fn after_a_restart_they_run_though_nothing_changes_the_catalogue() {
     node.client().query("", "CREATE DATABASE db");
     let query = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT count(v) INTO n FROM m GROUP BY time(1s) END";
     node.client().query("", query);
-    // Makes the shard group.
+    // Create the shard group.
     node.client().write("db=db", "m v=1");
     node.stop();
     node.start_again();
@@ -177,7 +179,7 @@ fn late_points_are_recomputed_whichever_node_receives_them() {
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1s) END",
     );
     for (node, minute) in [(&leader, 10), (&follower, 20)] {
-        // A point counts as late only once the node has its first watches.
+        // Retry, because a node detects late points only after it has received the time ranges to watch.
         wait_until("the late point's window is computed", || {
             node.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
             windows(&client, "n").contains(&(minute, 7.0))
@@ -185,14 +187,14 @@ fn late_points_are_recomputed_whichever_node_receives_them() {
     }
 }
 
-/// Only the first round runs by itself.
+/// A configuration in which only the first run is automatic.
 const ON_REQUEST: &str = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
 
-/// Creates a query that sums `m` into `n`, and waits for its first round.
+/// Creates a query that sums `m` into `n`, and waits for its first run.
 fn create_sum(client: &Client, dimensions: &str) {
     let select = format!("SELECT sum(v) INTO n FROM m GROUP BY {dimensions}");
     client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END"));
-    wait_until("the first round has run", || {
+    wait_until("the first run has finished", || {
         client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'").contains("\"cq\"")
     });
 }
@@ -233,7 +235,7 @@ fn a_late_point_does_not_cause_a_partly_expired_window_to_be_recomputed() {
     create_sum(&client, "time(1m)");
     let first = now() / MINUTE + 5;
     process(&client, "cq", (first + 50) * MINUTE);
-    // The result of the first window includes points that are gone.
+    // The stored result of the first window includes points that have expired.
     let points = format!("n sum=99 {0}\nm v=1 {0}\nm v=2 {1}", first * MINUTE, (first + 1) * MINUTE);
     assert_eq!(client.write("db=db", &points).status, 204);
     process(&client, "cq", (first + 60) * MINUTE + 30 * SECOND);

@@ -1,4 +1,4 @@
-//! A large request is served if it fits, and gets a final error if it never can.
+//! Tests that a large request is served if it fits in memory, and gets a non-retryable error if it never can.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -28,7 +28,7 @@ fn a_body_that_can_never_fit_gets_413() {
         413
     );
 
-    // Decoding takes twice the size, which fits only without the compressed bytes beside it.
+    // Decoding needs twice the decoded size, which does not fit together with the compressed body.
     let snappy = snap::raw::Encoder::new().compress_vec(&body[..8 << 20]).unwrap();
     assert_eq!(client.request("POST", "/api/v1/prom/write?db=db", &[], &snappy).status, 413);
 
@@ -92,13 +92,13 @@ fn many_new_fields_of_a_long_measurement_are_replicated() {
 
 #[test]
 fn a_body_of_mostly_field_names_is_replicated() {
-    // Every line has another pair of fields, so that no two lines share their names in a batch.
+    // Each line has a different pair of fields, so that the batch cannot share field names between lines.
     let name = "f".repeat(10_000);
     let line = |at: usize| format!("m a{}{name}=1,b{}{name}=1 {at}\n", at / 25, at % 25);
     check_replicated(|_| (0..500).map(line).collect());
 }
 
-/// Has 1 MiB for writes.
+/// Limits the write pool to 1 MiB.
 const SMALL_WRITE_POOL: &str = "[engine]\ncores = 1\n[data]\ncache-max-memory-size = \"1m\"\n";
 
 /// Starts a node with large pools and one with this configuration. Both own every shard of `db`.
@@ -109,7 +109,7 @@ fn start_unequal(configuration: &str) -> (Node, Node) {
     let large = start("", "[engine]\ncores = 1\nmemory = \"1g\"\n");
     let small = start(&large.bind_address, configuration);
     large.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
-    wait_until("both nodes take writes", || {
+    wait_until("both nodes accept writes", || {
         large.client().write("db=db&consistency=all", "m s=\"\" 0").status == 204
     });
     (large, small)
@@ -121,7 +121,7 @@ fn wide_line(fields: usize, time: usize) -> String {
     format!("m s=\"{}\"{more} {time}\n", "x".repeat(50_000))
 }
 
-/// Returns a statistic of the hints that a node keeps for its only peer.
+/// Returns a hinted handoff statistic for the node's only peer.
 fn hint_statistic(node: &Node, name: &str) -> Option<u64> {
     let answer = node.client().query("", "SHOW STATS FOR 'hh_processor'");
     let json: serde_json::Value = serde_json::from_str(&answer).expect("JSON");

@@ -24,7 +24,7 @@ fn a_delete_right_after_the_start_is_not_taken_for_one_of_the_former_run() {
             let node = Node::start(&own, &disk, CORES).await.expect("starts again");
             let core = seed as usize % CORES;
             node.query(core, "DELETE FROM m").await.expect("deleted");
-            let left = node.query(core, "query succeeds").await.expect("asked");
+            let left = node.query(core, "SELECT v FROM m").await.expect("query succeeds");
             assert_eq!(left.series.len(), 0, "seed {seed}: the delete was acknowledged");
         });
     }

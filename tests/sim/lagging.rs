@@ -62,7 +62,7 @@ fn a_node_that_does_not_keep_up_delays_one_statement_and_is_waited_for_again_whe
         settled(&world, 3).await;
         let create_ms = async |name: &str| {
             let begun_ns = world.simulation.now_ns();
-            node(&world, 0).query(0, &format!("committed")).await.expect("decided");
+            node(&world, 0).query(0, &format!("CREATE DATABASE {name}")).await.expect("committed");
             (world.simulation.now_ns() - begun_ns) / 1_000_000
         };
         world.disk(2).pause();

@@ -86,7 +86,7 @@ fn others_go_on_beside_a_full_disk_and_its_node_gets_everything_later() {
             }
             wait(&world, 20).await;
             assert!(node(&world, full).troubles().await[0].starts_with("disk full"));
-            let answer = node(&world, full).query(0, "query succeeds").await.expect("an answer");
+            let answer = node(&world, full).query(0, "SELECT new FROM m").await.expect("query succeeds");
             assert_eq!(answer.messages.len(), 1, "expected a warning about stale metadata");
             world.disk(full).set_capacity(None);
             world.kill(full, true);
@@ -144,7 +144,8 @@ fn a_node_that_is_cut_off_says_that_rows_may_be_missing_and_the_others_do_not() 
         let asked = async {
             wait(&world, 5).await;
             for (at, warnings) in [(0, 0), (1, 1), (2, 0)] {
-                let answer = node(&world, at).query(0, "query succeeds").await.expect("an answer");
+                let answer =
+                    node(&world, at).query(0, "SELECT count(v) FROM m").await.expect("query succeeds");
                 assert_eq!(answer.messages.len(), warnings, "node {}", at + 1);
             }
         };
@@ -159,7 +160,7 @@ fn shards_of_a_node_that_is_away_stay_its_own_and_are_listed_as_short_of_a_copy(
         let first = node(&world, 0);
         let of_third = || first.cores().view().current().shards_of(NodeId(3)).count();
         let current_copies = async || {
-            let answer = first.query(0, "query succeeds").await.expect("an answer");
+            let answer = first.query(0, "SHOW REPLICATION").await.expect("query succeeds");
             (0..answer.series[0].rows()).map(|at| answer.series[0].values[5].get(at)).collect::<Vec<_>>()
         };
         let before = of_third();
@@ -193,7 +194,7 @@ fn hints_that_go_with_a_removed_node_are_made_up_for() {
         node(&world, 1).query(0, "DROP SERVER 1").await.expect("dropped");
         wait(&world, 10).await;
         assert!(node(&world, 2).cores().lag().behind.is_empty());
-        let answer = node(&world, 2).query(0, "query succeeds").await.expect("an answer");
+        let answer = node(&world, 2).query(0, "SELECT v FROM m").await.expect("query succeeds");
         assert_eq!(answer.series.iter().map(|series| series.rows() as i64).sum::<i64>(), ROWS + 1);
     });
 }

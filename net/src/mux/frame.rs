@@ -1,4 +1,4 @@
-//! One frame: 24 bytes of header, then the payload. Integers are little endian.
+//! Frame format: a 24-byte header followed by the payload. Integers are little-endian.
 //!
 //! ```text
 //!  0  u32  payload length, at most 65,536

@@ -1,23 +1,24 @@
-//! Many calls over one connection between two nodes, as a state machine: bytes and time in, bytes and events out. No socket,
-//! no clock, no task.
+//! Multiplexes calls over one connection between two nodes. The protocol is a state machine that takes bytes
+//! and time as input and produces bytes and events. It uses no sockets, clocks or tasks.
 //!
 //! ```text
-//! dialler                                          acceptor
-//!   greeting ────────────────────────────────────►
-//!            ◄──────────────────────────────────── greeting, proof
+//! client                                           server
+//!   hello ───────────────────────────────────────►
+//!            ◄──────────────────────────────────── hello, proof
 //!   proof ───────────────────────────────────────►
-//!   CALL, DATA ... (a request) ──────────────────►
-//!            ◄────────────────────── DATA ... LAST (its answer, in pieces)
+//!   CALL, DATA ... (request) ────────────────────►
+//!            ◄──────────────────────────────────── DATA ... LAST (response, in chunks)
 //! ```
 //!
-//! In reading order: [`handshake`] (who is there, and may it be), [`frame`] (24 bytes and a payload), [`flow`] (who may send
-//! how much), [`connection`] (what both sides have in common), [`asking`] (the dialler's side), [`serving`] (the acceptor's).
+//! Suggested reading order: [`handshake`] (identity and authentication), [`frame`] (wire format), [`flow`]
+//! (flow control), [`connection`] (state shared by both sides), then the client and server state machines.
 //!
-//! * Whoever dials asks, whoever accepts answers; a node that wants to ask dials by itself. A stream is one call: it begins
-//!   with its request and ends with the last frame of its answer, also when the asker has given it up. Until then both sides
-//!   count its request, so that their books are always the same.
-//! * Whatever is wrong with what came ends the connection with a [`Reason`], and nothing else.
-//! * Memory: what comes is held until it is read, a frame or two; what a call holds is with whoever reads the events.
+//! - Only the node that opened a connection sends requests on it. A stream carries one call. It starts with
+//!   the request and ends with the last frame of the response, even if the client has canceled it. Both sides
+//!   count the request against the window until then, so their accounting always agrees.
+//! - Invalid input closes the connection with a [`CloseReason`] and has no other effect.
+//! - At most two frames of input are buffered. The consumer of the events owns the received data of each
+//!   call.
 
 pub mod asking;
 pub mod connection;
@@ -30,20 +31,20 @@ mod tests;
 
 use std::fmt;
 
-/// Why a connection ends.
+/// The reason that a connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// The other side stops, or has no more use for it.
+    /// The peer is shutting down or no longer needs the connection.
     Leaving,
-    /// A checksum is wrong.
+    /// A checksum did not match.
     Damaged,
-    /// A frame that may not be, or not there.
+    /// A frame was invalid or unexpected.
     Malformed,
-    /// More was sent than was allowed.
+    /// The sender exceeded its flow control window.
     Overdrawn,
-    /// Nothing was heard for too long.
+    /// The peer did not reply to a PING in time.
     Silent,
-    /// Of a later version.
+    /// A code from a later protocol version.
     Other(u32),
 }
 
@@ -68,30 +69,30 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Leaving => f.write_str("the other side takes no more calls"),
-            Self::Damaged => f.write_str("bytes were changed on their way"),
-            Self::Malformed => f.write_str("a frame that may not be"),
-            Self::Overdrawn => f.write_str("more was sent than was allowed"),
-            Self::Silent => f.write_str("nothing was heard for ten seconds"),
-            Self::Other(number) => write!(f, "for reason {number} of a later version"),
+            Self::Leaving => f.write_str("the peer is not accepting new calls"),
+            Self::Damaged => f.write_str("frame checksum mismatch"),
+            Self::Malformed => f.write_str("invalid or unexpected frame"),
+            Self::Overdrawn => f.write_str("flow control window exceeded"),
+            Self::Silent => f.write_str("the peer did not respond for ten seconds"),
+            Self::Other(number) => write!(f, "connection closed with unknown code {number}"),
         }
     }
 }
 
 impl std::error::Error for Reason {}
 
-/// Why a call has no answer, or no whole one.
+/// The reason that a call ended without a complete response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// Nobody waits for it any more.
+    /// The client canceled the call, or its deadline passed.
     GivenUp,
-    /// There is no room for the request; it was not begun.
+    /// The server has no memory for the request right now. The call was not started.
     Busy,
-    /// The call is not known there; it was not begun.
+    /// The server does not know the method. The call was not started.
     Unsupported,
-    /// It was begun, and ended before its answer did.
+    /// The server started the call but did not complete the response.
     Broken,
-    /// The request is larger than the whole pool, so a retry cannot succeed; it was not begun.
+    /// The request is larger than the entire pool, so a retry cannot succeed. The call was not started.
     TooLarge,
 }
 
@@ -106,7 +107,7 @@ impl Refusal {
         }
     }
 
-    /// One of a later version has ended the call, whatever it means.
+    /// Decodes a reset code. Unknown codes from later protocol versions map to `Aborted`.
     pub fn from_number(number: u32) -> Self {
         let known = [Self::GivenUp, Self::Busy, Self::Unsupported, Self::TooLarge];
         known.into_iter().find(|refusal| refusal.number() == number).unwrap_or(Self::Broken)

@@ -1,4 +1,4 @@
-//! Asks another node.
+//! RPC client: sends requests to another node over one connection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, poll_fn};
@@ -14,36 +14,36 @@ use crate::mux::handshake::Agreed;
 use crate::mux::{Reason, Refusal};
 use crate::socket::BoxStream;
 
-/// Bytes of an answer that wait until its reader takes them; also what comes before anybody has looked. Enough to fill a fast
-/// network for half a millisecond.
+/// Response window: the number of bytes buffered for a reader, and the initial credit. It is enough to
+/// saturate a fast network for half a millisecond.
 const ANSWER_BYTES: u32 = 256 << 10;
 
-/// A whole answer, or one piece of it. Nothing that nodes say to each other is near that.
+/// Maximum size of a unary response or of one chunk. Real messages are far smaller.
 const PIECE_BYTES_MAX: usize = 256 << 20;
 
-/// Why there is no answer.
+/// The reason that a call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NoAnswer {
-    /// Nothing has happened on the other side.
+    /// The request had no effect on the server.
     NotSent(String),
-    /// It may have been done.
+    /// The server may have executed the request.
     Unknown(String),
     Unsupported,
-    /// The request exceeds the other side's pool. Nothing has happened there, and a retry cannot succeed.
+    /// The request exceeds the server's pool. It had no effect, and a retry cannot succeed.
     TooLarge,
 }
 
-/// A connection that can be asked. Dropped, it ends when all answers have.
+/// The client end of a connection. After it is dropped, the connection closes once all open calls have ended.
 pub struct Client(Rc<Shared<Callers>>);
 
 struct Callers {
     asking: Asking,
     answers: BTreeMap<u32, Answer>,
-    /// Why nothing more is asked here.
+    /// The reason that the connection accepts no new calls.
     closed: Option<String>,
 }
 
-/// What came of an answer and was not taken.
+/// The part of a response that has been received but not read.
 #[derive(Default)]
 struct Answer {
     pieces: VecDeque<Vec<u8>>,
@@ -54,9 +54,10 @@ struct Answer {
 }
 
 impl Answer {
-    /// How much more may come.
+    /// Returns the number of additional bytes that the server may send.
     fn room(&self) -> u32 {
-        // One that is still without an end must get on; those that are whole wait for the reader.
+        // A partial chunk counts only if complete chunks are waiting. Otherwise a chunk larger than the
+        // window could never finish.
         let held: usize = self.pieces.iter().map(Vec::len).sum();
         let held = if held == 0 { 0 } else { held + self.piece.len() };
         ANSWER_BYTES.saturating_sub(u32::try_from(held).unwrap_or(u32::MAX))
@@ -118,9 +119,11 @@ impl From<Refusal> for NoAnswer {
         match refusal {
             Refusal::Unsupported => Self::Unsupported,
             Refusal::TooLarge => Self::TooLarge,
-            Refusal::Busy => Self::NotSent("the node has no room for it now".to_owned()),
-            Refusal::GivenUp => Self::Unknown("the node has given it up".to_owned()),
-            Refusal::Broken => Self::Unknown("the node began it and ended it early".to_owned()),
+            Refusal::Busy => Self::NotSent("the node has no memory available for the request".to_owned()),
+            Refusal::GivenUp => Self::Unknown("the node canceled the request".to_owned()),
+            Refusal::Broken => {
+                Self::Unknown("the node aborted the request before completing the response".to_owned())
+            }
         }
     }
 }
@@ -130,7 +133,7 @@ impl Callers {
         let Some(answer) = self.answers.get_mut(&stream) else { return };
         answer.piece.extend_from_slice(self.asking.payload());
         if answer.piece.len() > PIECE_BYTES_MAX {
-            let too_long = format!("an answer of more than {PIECE_BYTES_MAX} bytes");
+            let too_long = format!("response exceeds the limit of {PIECE_BYTES_MAX} bytes");
             self.asking.give_up(stream);
             return self.close(stream, Err(NoAnswer::Unknown(too_long)));
         }
@@ -154,18 +157,18 @@ impl Callers {
     }
 }
 
-/// What is asked; see [`Question`].
+/// An RPC request. See [`OutgoingRequest`] for the fields.
 #[derive(Debug)]
 pub struct Request {
     pub call: u16,
     pub is_urgent: bool,
     pub body: Vec<u8>,
-    /// How long the answer is of use, in ms.
+    /// How long the caller waits for the response.
     pub time_ms: Option<u64>,
 }
 
 impl Client {
-    /// The connection, and what moves its bytes until it ends: to be spawned.
+    /// Returns the client and the future that drives the connection, which the caller must spawn.
     pub fn new(
         stream: BoxStream,
         agreed: &Agreed,
@@ -177,7 +180,7 @@ impl Client {
         (Self(Rc::clone(&shared)), move_bytes(shared, stream, || ()))
     }
 
-    /// Why nothing can be asked here any more.
+    /// Returns the reason that the connection accepts no new calls, or `None` if it is open.
     pub fn closed(&self) -> Option<String> {
         self.0.with(|callers| callers.closed.clone())
     }
@@ -186,23 +189,24 @@ impl Client {
         self.0.with(|callers| callers.is_busy())
     }
 
-    /// Call about once a second. `is_kept`: the other side's life matters also while nothing is asked.
+    /// Runs the keepalive check. Call it about once per second. If `keep_alive` is set, the peer is probed
+    /// frequently even while no calls are open.
     pub fn tick(&self, is_kept: bool) {
         self.0.tick(is_kept);
     }
 
-    /// For how long the other side has been asked for a sign of life in vain.
+    /// Returns how long the outstanding PING has gone without a reply, or 0 if there is none.
     pub fn silent_ms(&self) -> u64 {
         let now_ms = self.0.now_ms();
         self.0.with(|callers| callers.asking.wire.silent_ms(now_ms))
     }
 
-    /// Asks for an answer that comes as one.
+    /// Starts a call with a unary response.
     pub fn ask(&self, request: Request) -> Result<Answered, NoAnswer> {
         self.begin(request, true)
     }
 
-    /// Asks for an answer that comes in pieces, as fast as they are taken.
+    /// Starts a call with a streaming response. Chunks arrive as fast as the caller reads them.
     pub fn ask_for_pieces(&self, request: Request) -> Result<Answered, NoAnswer> {
         self.begin(request, false)
     }
@@ -217,7 +221,7 @@ impl Client {
             let ends_ms = time_ms.map(|time_ms| now_ms + time_ms);
             let question = Question { call, is_urgent, body, ends_ms, room: ANSWER_BYTES };
             let Some(stream) = callers.asking.ask(question) else {
-                callers.closed = Some("the connection has no more numbers".to_owned());
+                callers.closed = Some("the connection has run out of stream IDs".to_owned());
                 callers.asking.wire.leave(Reason::Leaving);
                 return Err(NoAnswer::NotSent("the request cannot be sent over this connection".to_owned()));
             };
@@ -231,20 +235,20 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         self.0.change(|callers| {
-            callers.closed.get_or_insert_with(|| "the connection was given up".to_owned());
+            callers.closed.get_or_insert_with(|| "the client closed the connection".to_owned());
             callers.asking.wire.leave(Reason::Leaving);
         });
     }
 }
 
-/// An answer on its way. Dropping it gives it up.
+/// A response in flight. Dropping it cancels the call.
 pub struct Answered {
     shared: Rc<Shared<Callers>>,
     stream: u32,
 }
 
 impl Answered {
-    /// The next piece; `None`: that was all.
+    /// Returns the next chunk, or `None` at the end of the response.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, NoAnswer> {
         let piece = poll_fn(|cx| {
             self.shared.with(|callers| {
@@ -272,14 +276,15 @@ impl Answered {
         Ok(piece)
     }
 
-    /// The whole of an answer that comes as one.
+    /// Waits for a unary response and returns it.
     pub async fn whole(&mut self) -> Result<Vec<u8>, NoAnswer> {
         self.next().await?;
         let answer = self.shared.with(|callers| callers.answers.remove(&self.stream));
         Ok(answer.map(|answer| answer.piece).unwrap_or_default())
     }
 
-    /// Whether the other side may have the whole request. What it has not has no effect there.
+    /// Returns whether the server may have received the complete request. An incomplete request has no
+    /// effect.
     pub fn is_sent(&self) -> bool {
         self.shared.with(|callers| callers.asking.is_sent(self.stream))
     }

@@ -1,7 +1,7 @@
-//! Calls over a [`mux`](crate::mux) connection on any stream.
+//! RPC over a [`mux`](crate::mux) connection on any byte stream.
 //!
-//! Nothing here starts a task: whoever opens a connection gets a future that moves its bytes, and spawns it. [`client`] asks,
-//! [`server`] answers, [`greet`] comes before both.
+//! Run [`perform_handshake`] first, then create a [`client`] or a [`server`]. This module spawns no tasks.
+//! Each constructor returns a future that drives the connection, and the caller spawns it.
 
 pub mod client;
 mod moving;
@@ -17,19 +17,20 @@ use crate::error::{Error, Result};
 use crate::mux::handshake::{Agreed, Handshake, Refused};
 use crate::socket::BoxStream;
 
-/// Tells the time in milliseconds.
+/// Returns the current time in milliseconds.
 pub type Clock = Rc<dyn Fn() -> u64>;
 
-/// Random bytes for a greeting, which nobody can foretell.
+/// Returns a cryptographically random nonce for the handshake.
 pub fn nonce() -> Result<[u8; 16]> {
     let random = ring::rand::generate(&ring::rand::SystemRandom::new());
-    let random = random.map_err(|_| std::io::Error::other("the system has no random bytes"))?;
+    let random =
+        random.map_err(|_| std::io::Error::other("failed to get random bytes from the operating system"))?;
     Ok(random.expose())
 }
 
-/// Shakes hands. The caller bounds the time.
+/// Runs the handshake on a stream. The caller is responsible for the timeout.
 pub async fn greet(stream: &mut BoxStream, mut handshake: Handshake) -> Result<Agreed> {
-    let refused = |refused: Refused| Error::Protocol(refused.to_string());
+    let refused = |error: Refused| Error::Protocol(error.to_string());
     loop {
         let needs = handshake.needs();
         let output = handshake.output();
@@ -42,11 +43,11 @@ pub async fn greet(stream: &mut BoxStream, mut handshake: Handshake) -> Result<A
         }
         let mut bytes = vec![0; needs];
         if let Err(error) = stream.read_exact(&mut bytes).await {
-            // Whoever finds our proof wrong goes without a word.
+            // A peer that rejects the proof closes the connection without a reply.
             return Err(if handshake.awaits_proof() { refused(Refused::Secret) } else { error.into() });
         }
         if let Err(why) = handshake.hear(&bytes) {
-            // The other side may hear why; whether it does is its own affair.
+            // Send the rejection to the peer on a best-effort basis.
             let _ = stream.write_all(&handshake.output()).await;
             let _ = stream.close().await;
             return Err(refused(why));

@@ -1,4 +1,4 @@
-//! What moves the bytes of a connection: one future that polls both directions of its stream.
+//! The connection driver: a single future that polls both directions of a stream.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -15,32 +15,33 @@ use crate::mux::Reason;
 use crate::mux::connection::Wire;
 use crate::socket::BoxStream;
 
-/// Reads and writes between two looks at the other tasks, 64 KiB each: about a quarter of a millisecond.
+/// Number of read and write rounds before the driver yields. At 64 KiB each, they take about 0.25 ms in
+/// total.
 const ROUNDS: u32 = 8;
 
-/// One side of a connection, and those who wait for it.
+/// The client or server side of a connection, including the tasks that wait on it.
 pub trait Side {
     fn wire(&mut self) -> &mut Wire;
-    /// Calls are open.
+    /// Returns whether any call is open.
     fn is_busy(&self) -> bool;
-    /// Reads what came.
+    /// Processes the received frames.
     fn hear(&mut self) -> Result<(), Reason>;
-    /// Makes frames.
+    /// Writes pending frames to the output buffer.
     fn fill(&mut self, now_ms: u64);
-    /// Whether this side may close the connection.
+    /// Returns whether this side may close the connection.
     fn is_over(&mut self) -> bool;
-    /// Nothing will come any more.
+    /// Fails all open calls because the connection has closed.
     fn end(&mut self, why: &str);
 }
 
-/// A side between its mover and its calls.
+/// Connection state shared between the driver and the calls.
 pub struct Shared<S: Side> {
     side: RefCell<S>,
     clock: Clock,
     mover: RefCell<Option<Waker>>,
-    /// Found while nothing came.
+    /// A keepalive failure found by `tick`, which the driver reports on its next poll.
     failed: Cell<Option<Reason>>,
-    /// A stream under TLS holds back what it has taken.
+    /// Tracked because a TLS stream buffers written data until it is flushed.
     is_flushed: Cell<bool>,
 }
 
@@ -54,16 +55,16 @@ impl<S: Side> Shared<S> {
         (self.clock)()
     }
 
-    /// Looks at the side, or changes it without anything to be sent.
+    /// Runs `f` on the side without waking the driver. Use it if there is nothing new to send.
     pub fn with<T>(&self, look: impl FnOnce(&mut S) -> T) -> T {
         look(&mut self.side.borrow_mut())
     }
 
-    /// Changes the side, and has sent what there is.
-    pub fn change<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
-        let changed = self.with(change);
+    /// Runs `f` on the side and wakes the driver to send any new output.
+    pub fn change<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
+        let result = self.with(f);
         self.wake();
-        changed
+        result
     }
 
     fn wake(&self) {
@@ -73,7 +74,7 @@ impl<S: Side> Shared<S> {
         }
     }
 
-    /// Looks after the other side's life; see [`Wire::tick`].
+    /// Runs the keepalive check. See [`Wire::tick`].
     pub fn tick(&self, is_awaited: bool) {
         let now_ms = self.now_ms();
         let ticked = self.with(|side| {
@@ -97,7 +98,7 @@ impl<S: Side> Shared<S> {
             Ok(polled) => polled.map(Ok),
             Err(error) => {
                 if let Some(reason) = error.reason {
-                    // The other side hears why, if there is room for it.
+                    // Send the reason to the peer if the socket accepts it without blocking.
                     side.wire().leave(reason);
                     side.wire().put_own();
                     let _ = Pin::new(stream).poll_write(cx, side.wire().unsent());
@@ -109,7 +110,7 @@ impl<S: Side> Shared<S> {
 
     fn move_both_ways(&self, side: &mut S, stream: &mut BoxStream, cx: &mut Context<'_>) -> Moved {
         let now_ms = self.now_ms();
-        // What said "later" has kept the waker.
+        // A direction that returned `Pending` has registered the waker and is not polled again.
         let (mut may_read, mut may_write) = (true, true);
         for _ in 0..ROUNDS {
             if may_read {
@@ -136,7 +137,7 @@ impl<S: Side> Shared<S> {
                     Poll::Pending => may_write = false,
                 }
             }
-            // What was written has made room for more.
+            // After a successful write, loop again, because there may be space for more frames.
             if !may_read && (!may_write || !has_unsent) {
                 if !self.is_flushed.get() {
                     if Pin::new(&mut *stream).poll_flush(cx)?.is_pending() {
@@ -159,7 +160,7 @@ type Moved = Result<Poll<()>, Failure>;
 
 struct Failure {
     error: Error,
-    /// To be told to the other side.
+    /// The reason to send to the peer in a GOAWAY.
     reason: Option<Reason>,
 }
 
@@ -175,8 +176,8 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Moves bytes until the connection ends, which all who wait for it then hear, also when this is dropped. `after` is done
-/// after each look.
+/// Drives a connection until it closes, then fails all open calls. Dropping the future also fails them. Calls
+/// `after_poll` after each poll.
 pub async fn move_bytes<S: Side>(
     shared: Rc<Shared<S>>,
     mut stream: BoxStream,
@@ -185,7 +186,7 @@ pub async fn move_bytes<S: Side>(
     struct Ending<S: Side>(Rc<Shared<S>>);
     impl<S: Side> Drop for Ending<S> {
         fn drop(&mut self) {
-            self.0.with(|side| side.end("the connection has ended"));
+            self.0.with(|side| side.end("the connection was closed"));
         }
     }
     let ending = Ending(shared);

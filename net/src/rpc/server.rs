@@ -1,4 +1,4 @@
-//! Answers other nodes.
+//! RPC server: serves the requests of another node on one connection.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
@@ -15,17 +15,17 @@ use crate::mux::{Reason, Refusal};
 use crate::pool::{Pool, Reservation};
 use crate::socket::BoxStream;
 
-/// A connection that asks.
+/// The server end of a connection.
 pub struct Server(Rc<Shared<Answers>>);
 
 struct Answers {
     serving: Serving,
-    /// What requests may hold on this core.
+    /// Memory pool for the requests on this core.
     pool: Pool,
-    /// Those whose bytes are coming.
+    /// Requests that are still being received.
     halves: BTreeMap<u32, Half>,
     ready: Vec<(u32, Half)>,
-    /// Those that are being answered.
+    /// Calls that are being handled.
     answers: BTreeMap<u32, Waiting>,
 }
 
@@ -39,7 +39,7 @@ struct Half {
 #[derive(Default)]
 struct Waiting {
     is_given_up: bool,
-    /// Whoever sends pieces, and whoever watches whether they are wanted.
+    /// Tasks that are waiting to send a chunk or watching for cancellation.
     wakers: Vec<Waker>,
 }
 
@@ -93,7 +93,7 @@ impl Side for Answers {
                     }
                 }
                 Asked::GivenUp { stream } => self.give_up(stream),
-                // It closes when it has its answers.
+                // The client closes the connection once it has all its responses.
                 Asked::Leaving(_) => {}
             }
         }
@@ -109,7 +109,7 @@ impl Side for Answers {
         }
     }
 
-    /// Calls may be on their way until the other side has closed it.
+    /// Always returns `false`, because calls may be in flight until the client closes the connection.
     fn is_over(&mut self) -> bool {
         false
     }
@@ -140,18 +140,19 @@ impl Answers {
     }
 }
 
-/// A request that came whole.
+/// A completely received request.
 pub struct Request {
     pub call: u16,
     pub body: Vec<u8>,
     pub answer: Answer,
-    /// Of the body; to be kept as long as that, or what was made of it.
+    /// Memory reserved for the body. Hold it as long as the body, or data derived from it, is alive.
     pub memory: Reservation,
 }
 
 impl Server {
-    /// The connection, and what moves its bytes until it ends: to be spawned. `room` is what the handshake has said; `serve` is
-    /// called with each request and must not wait.
+    /// Returns the server and the future that drives the connection, which the caller must spawn. `limits`
+    /// must be the limits advertised in the handshake. `serve` is called with each request and must not
+    /// block.
     pub fn new(
         stream: BoxStream,
         room: Room,
@@ -177,7 +178,7 @@ impl Server {
         (Self(shared), moving)
     }
 
-    /// Call about once a second.
+    /// Cancels expired calls and runs the keepalive check. Call it about once per second.
     pub fn tick(&self) {
         let now_ms = self.0.now_ms();
         let overdue = self.0.with(|answers| answers.serving.overdue(now_ms));
@@ -187,13 +188,13 @@ impl Server {
         self.0.tick(false);
     }
 
-    /// Asks the other side to begin nothing more here; it closes the connection when it has its answers.
+    /// Asks the client to start no new calls. The client closes the connection once it has all its responses.
     pub fn finish(&self) {
         self.0.change(|answers| answers.serving.wire.leave(Reason::Leaving));
     }
 }
 
-/// The answer to be given. Dropped before its [`end`](Self::end), it is told to be broken.
+/// The handle for responding to a request. Dropping it before [`end`](Self::end) aborts the call.
 pub struct Answer {
     pieces: Pieces,
 }
@@ -203,7 +204,7 @@ impl Answer {
         self.pieces.clone()
     }
 
-    /// Resolves when nobody waits for the answer any more.
+    /// Resolves when the call is canceled.
     pub fn given_up(&self) -> impl Future<Output = ()> + use<> {
         let Pieces { shared, stream } = self.pieces.clone();
         poll_fn(move |cx| {
@@ -214,7 +215,7 @@ impl Answer {
         })
     }
 
-    /// That was all.
+    /// Completes the response.
     pub fn end(self) {
         self.pieces.end(None);
     }
@@ -222,13 +223,13 @@ impl Answer {
 
 impl Drop for Answer {
     fn drop(&mut self) {
-        // Without effect if it has ended.
+        // This has no effect if the response has already ended.
         self.pieces.end(Some(Refusal::Broken));
         self.pieces.shared.with(|answers| answers.answers.remove(&self.pieces.stream));
     }
 }
 
-/// Where the pieces of an answer go.
+/// Sends the chunks of a response.
 #[derive(Clone)]
 pub struct Pieces {
     shared: Rc<Shared<Answers>>,
@@ -236,7 +237,8 @@ pub struct Pieces {
 }
 
 impl Pieces {
-    /// Waits until the piece before is on its way; `false`: nobody wants the rest.
+    /// Waits until the previous chunk has been framed, then queues this one. Returns `false` if the call was
+    /// canceled.
     pub async fn send(&self, piece: Vec<u8>) -> bool {
         let has_room = poll_fn(|cx| {
             self.shared.with(|answers| match answers.answers.get_mut(&self.stream) {
@@ -250,7 +252,7 @@ impl Pieces {
         has_room.await && self.shared.change(|answers| answers.serving.send(self.stream, piece))
     }
 
-    /// Says that the call is not known here.
+    /// Rejects the call because its method is not supported.
     pub fn refuse(&self) {
         self.end(Some(Refusal::Unsupported));
     }

@@ -1,4 +1,4 @@
-//! Calls over simulated pipes, whatever the seed makes of them.
+//! Seeded tests of RPCs over simulated pipes.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -18,7 +18,7 @@ use crate::socket::sim::{Faults, pair};
 
 const ROOM: Room = Room { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
 
-/// The number of the call says what becomes of it.
+/// The method number selects the behavior of the test handler.
 const ECHO: u16 = 1;
 const PIECES: u16 = 2;
 const UNKNOWN: u16 = 3;
@@ -46,7 +46,8 @@ async fn answer(request: server::Request) {
     drop(memory);
 }
 
-/// Two nodes that have met; `work` is done while both move bytes, and a task answers one request after another.
+/// Connects a client to a server and runs `work` while both are driven. The server handles one request at a
+/// time.
 fn met<F: Future>(seed: u64, faults: Faults, pool: Pool, work: impl FnOnce(Client) -> F) -> F::Output {
     let now = Rc::new(Cell::new(0));
     let clock: Clock = Rc::new(move || now.replace(now.get() + 1));
@@ -96,7 +97,7 @@ fn answers_come_back_whole_or_in_pieces() {
             }
             assert_eq!(pieces.next().await, Ok(None));
         });
-        assert_eq!(pool.used(), 0, "a request gives its memory back");
+        assert_eq!(pool.used(), 0, "request memory was not released");
     }
 }
 
@@ -105,11 +106,11 @@ fn what_cannot_be_answered_says_whether_anything_has_happened() {
     let pool = Pool::new(1_000);
     let _held = pool.try_reserve(100).unwrap();
     met(3, Faults::default(), pool, |client| async move {
-        assert!(matches!(ask(&client, ECHO, 1_000).await, Err(NoAnswer::NotSent(_))), "no room");
+        assert!(matches!(ask(&client, ECHO, 1_000).await, Err(NoAnswer::NotSent(_))), "the pool is full");
         assert_eq!(ask(&client, ECHO, 1_001).await, Err(NoAnswer::TooLarge));
         assert_eq!(ask(&client, UNKNOWN, 5).await, Err(NoAnswer::Unsupported));
         assert!(matches!(ask(&client, LOST, 5).await, Err(NoAnswer::Unknown(_))));
-        assert_eq!(ask(&client, ECHO, 5).await, Ok(vec![7; 5]), "the connection goes on");
+        assert_eq!(ask(&client, ECHO, 5).await, Ok(vec![7; 5]), "the connection is still usable");
     });
 }
 
@@ -121,9 +122,9 @@ fn an_answer_that_nobody_reads_waits_and_one_that_is_given_up_ends() {
         for _ in 0..10_000 {
             yield_now().await;
         }
-        assert!(client.is_busy(), "a million bytes are more than may wait here");
+        assert!(client.is_busy(), "a 1 MB response exceeds the window");
         drop(pieces);
-        assert_eq!(ask(&client, ECHO, 5).await, Ok(vec![7; 5]), "whoever answers has time for others");
+        assert_eq!(ask(&client, ECHO, 5).await, Ok(vec![7; 5]), "the handler is free again");
         assert!(!client.is_busy());
     });
 }
