@@ -1,4 +1,4 @@
-//! What lets one node speak to another.
+//! Credentials and identity for connections between nodes.
 
 use std::sync::Arc;
 
@@ -8,17 +8,19 @@ use tidemark_net::mux::handshake::Secret;
 use super::told::Told;
 use crate::runtime::Gauges;
 
-/// What lets nodes in; travels to each core. Without any of it they must not be reachable from elsewhere.
+/// Authentication settings for the RPC port, shared by all cores. Without a secret or TLS, the port must not
+/// be reachable from other hosts.
 #[derive(Clone, Default)]
 pub struct Access {
     pub secret: Option<Secret>,
     pub tls: Option<NodeTls>,
-    /// Why others were not let in.
+    /// Limits how often connection failures are logged.
     pub told: Told,
     pub name: Name,
 }
 
-/// The cluster's id and this node's, each 0 while there is none. All cores know them as soon as one does: any of them may be greeted.
+/// The cluster ID and this node's ID, each 0 until assigned. All cores share them, because any core may have
+/// to perform a handshake.
 #[derive(Clone)]
 pub struct Name {
     cluster: Gauges,
@@ -43,13 +45,13 @@ impl Name {
 }
 
 impl Access {
-    /// Whether anybody may speak to this node who reaches it.
+    /// Returns true if peers are not authenticated.
     pub fn is_open(&self) -> bool {
         self.secret.is_none() && self.tls.is_none()
     }
 }
 
-/// Both sides show certificates of one authority.
+/// Mutual TLS: both sides present certificates signed by the same CA.
 #[derive(Clone)]
 pub struct NodeTls {
     pub server: Arc<rustls::ServerConfig>,

@@ -1,44 +1,44 @@
-//! The numbers of calls between nodes: part of the protocol, never reused. Which queue serves them, and what ends with its
-//! asker.
+//! RPC methods, with their scheduling priority and cancellation behavior. Method numbers are part of the wire
+//! protocol and are never reused.
 
 use crate::runtime::Priority;
 
-/// What one node asks of another.
+/// An RPC that one node can invoke on another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Call {
-    /// Messages of the consensus; no answer.
+    /// Delivers Raft messages. Has no response.
     Raft,
-    /// A command for the catalogue's leader.
+    /// Forwards a metadata command to the leader.
     Propose,
-    /// A node asks to become a member, or says that it is back.
+    /// Adds a node to the cluster, or announces that a member has restarted.
     Join,
-    /// The catalogue's present index, or its state from an index on.
+    /// Returns the current index of the metadata log, for linearizable reads.
     Catalogue,
-    /// The clock of versions, for a node that starts.
+    /// Exchanges hybrid logical clock (HLC) timestamps with a node that is starting.
     Clock,
-    /// Answered when all cores of the node have the catalogue up to an index.
+    /// Waits until all cores of the node have applied the metadata log up to an index.
     Reached,
-    /// Batches for shards of the node.
+    /// Writes batches to the node's shards.
     Write,
-    /// The types that hold for fields of a group.
+    /// Assigns the types of new fields in a shard group.
     RegisterFields,
-    /// A delete for shards of the node.
+    /// Applies a delete to the node's shards.
     Delete,
-    /// What the node owes others: from it follows how far they are.
+    /// Returns the node's replication status, from which watermarks are computed.
     Debts,
-    /// The types of fields that the node knows.
+    /// Returns the field types that the node knows.
     KnownFields,
-    /// Files of shards of the node, for another owner.
+    /// Lists or reads the files of one of the node's shards.
     Files,
-    /// Files for shards of the node, and the types of their fields, as programs bring them.
+    /// Imports files and field types into one of the node's shards, for restores and migrations.
     Bring,
-    /// A node lacks writes that nobody keeps for it.
+    /// Reports writes that a node is missing and for which no hints exist.
     Gaps,
-    /// Rows or partials of shards of the node, in pieces.
+    /// Streams rows or partial aggregates from the node's shards.
     Scan,
-    /// What exists in shards of the node.
+    /// Runs a schema query on the node's shards.
     Catalog,
-    /// Any request between cores that has no call of its own: queries that run, statistics.
+    /// Forwards a cross-core request that has no method of its own, such as listing queries or statistics.
     Core,
 }
 
@@ -107,7 +107,7 @@ impl Call {
         }
     }
 
-    /// Whether it does nothing but answer: it ends when nobody waits for it any more.
+    /// Returns true if the method has no side effects. The server cancels it when the caller stops waiting.
     pub fn is_question(self) -> bool {
         matches!(
             self,

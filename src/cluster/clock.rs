@@ -1,11 +1,14 @@
-//! The clock of versions never goes back over a restart, whatever the wall clock says.
+//! Keeps the hybrid logical clock (HLC) from going backward across restarts, regardless of the wall clock.
 //!
-//! Owners take a write that is older than their mark for one that was sent twice. A node that began behind the others would have its
-//! writes acknowledged and left out. So before it serves it takes over the clock of any node that has set its own. If none answers it
-//! begins at its *ceiling*: a clock some seconds ahead, which it keeps on disk, and which no mark passes ([`watch`](super::watch)).
-//! The ceiling is the last resort, since the writes of a node that is ahead win over later ones until the others have heard it.
+//! A replica treats a write below its watermark as a duplicate. If a node started with its clock behind, its
+//! writes would be acknowledged and then discarded. Before serving, a node therefore adopts the clock of any
+//! peer whose clock is initialized. If no peer responds, it starts from its *ceiling*: a persisted upper
+//! bound that is some seconds ahead and that no watermark passes (see [`watch`](super::watch)). The ceiling
+//! is the last resort, because writes from a node that is ahead win over later writes until its peers have
+//! observed its clock.
 //!
-//! [`Call::Clock`]: asked varint the asker's clock, answered option the clock; none while it is not set.
+//! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
+//! timestamp, or `None` if its clock is not initialized yet.
 
 use std::time::Duration;
 
@@ -19,20 +22,21 @@ use super::raft_link::CatalogueCalls;
 use super::{Call, Nodes};
 use crate::cores::Cores;
 
-/// A journal whose last record counts. A node that never had others beside it has none.
+/// Holds a journal whose last record is the ceiling. Does not exist if the node has never had peers.
 const FOLDER: &str = "ceiling";
 
-/// How far a new ceiling is ahead, and how near the clock comes before it is raised, ns.
+/// The ceiling is set `CEILING_LEAD_NS` ahead of the clock when the clock is within `CEILING_MARGIN_NS` of
+/// it.
 const AHEAD_NS: u64 = 30_000_000_000;
 const NEAR_NS: u64 = 10_000_000_000;
 
 /// Size at which the journal is replaced by its last record: about once an hour.
 const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 
-/// A start waits twice as long for a node whose machine is gone.
+/// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
 const ANSWER_MAX: Duration = Duration::from_millis(400);
 
-/// On core 0, before anything gets a version.
+/// Initializes the clock. Must run on core 0 before any version is assigned.
 pub async fn set<D: Disk>(cores: &Cores, nodes: &dyn Nodes, calls: &CatalogueCalls, disk: &D) -> Result<()> {
     let others = calls.present().nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
@@ -42,12 +46,12 @@ pub async fn set<D: Disk>(cores: &Cores, nodes: &dyn Nodes, calls: &CatalogueCal
         cores.see_clock(ceiling);
     }
     calls.tell_clock_of(cores);
-    // Of two nodes that start together the later one finds the other's clock set.
+    // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
     exchange(cores, nodes, &addresses).await;
     Ok(())
 }
 
-/// Tells others this node's clock and takes over theirs; whether any of them has one.
+/// Sends this node's timestamp to the peers and observes theirs. Returns true if any peer returned one.
 async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> bool {
     let ask = async |address: &String| {
         let call = nodes.call_at(address.clone(), Call::Clock, bytes_of(&cores.version().0), ANSWER_MAX);
@@ -57,7 +61,8 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> boo
     together(addresses.iter().map(ask).collect()).await.iter().any(Option::is_some)
 }
 
-/// Answers [`Call::Clock`], without `cores` while the clock is not set. `None`: the body is of another release.
+/// Handles [`RpcMethod::SyncClock`]. `cores` is `None` until the clock is initialized. Returns `None` if the
+/// request cannot be decoded.
 pub(super) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let clock = whole(body).ok()?;
     Some(bytes_of(&cores.map(|cores| {
@@ -66,7 +71,7 @@ pub(super) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     })))
 }
 
-/// On core 0, as long as the node runs.
+/// Keeps the persisted ceiling ahead of the clock. Runs on core 0 until shutdown.
 pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
     let (mut journal, mut has_failed) = (None, false);
     loop {
@@ -82,7 +87,8 @@ pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
                 Ok(()) => cores.set_ceiling(ceiling),
                 Err(_) if has_failed => {}
                 Err(error) => {
-                    tracing::warn!(%error, "the clock is not saved: files keep versions until it is")
+                    tracing::warn!(%error, "failed to persist the clock's upper bound; files retain row versions until a \
+                         retry succeeds")
                 }
             }
             has_failed = saved.is_err();
@@ -91,7 +97,8 @@ pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
     }
 }
 
-/// Appends a ceiling, which costs one block. `kept` holds the journal between calls; after an error it is opened again.
+/// Appends a ceiling, which costs one block. `cached` holds the journal between calls. After an error, the
+/// next call reopens it.
 async fn save<D: Disk>(disk: &D, kept: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
     let journal = match kept.take() {
         Some(journal) => journal,
@@ -118,8 +125,8 @@ async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, u64)> {
         tracing::error!(
             file = damage.file,
             offset = damage.offset,
-            what = damage.what,
-            "saved clock damaged"
+            reason = damage.what,
+            "the persisted clock upper bound is corrupt"
         );
     }
     Ok((journal, ceiling))

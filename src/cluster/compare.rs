@@ -1,8 +1,9 @@
-//! Copies of a shard are compared when it is complete and merged, one shard after the other: what slipped through everything else is
-//! found by what is there.
+//! Anti-entropy: detects and repairs divergence that hinted handoff and gap repair missed.
 //!
-//! The first owner of a shard asks the others, and itself. Where they differ twice it takes what each other one has beneath its own, so that
-//! nothing is lost, and those give up their copies and get its.
+//! Historical, fully compacted shards are checked one at a time. The shard's first owner collects a digest
+//! from every replica, including its own. If two consecutive rounds show the same mismatch, it merges each
+//! differing replica's data into its own without overwriting existing points, so no point is lost. Those
+//! owners then drop their replicas and copy the merged one.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,27 +20,27 @@ use super::{NodeState, Nodes};
 use crate::cores::{ContentNow, Cores, FileRequest};
 use crate::meta::{Command, Data};
 
-/// Between two questions about the contents of a shard.
+/// Interval between digest requests.
 const LOOKS: Duration = Duration::from_secs(5);
 
-/// A shard is compared again after this, and one that could not be compared after the other.
+/// Time until a shard is checked again after a completed comparison, and after a postponed one.
 const AGAIN_NS: u64 = 7 * 86_400 * 1_000_000_000;
 const OPEN_AGAIN_NS: u64 = 3_600 * 1_000_000_000;
 
-/// The shard at hand.
+/// The state of the comparison in progress.
 struct Comparison {
     shard: ShardRef,
     epoch: u64,
     owners: Vec<NodeId>,
     found: BTreeMap<NodeId, Content>,
-    /// What they had when they differed for the first time.
+    /// The digests of the previous round, if they differed.
     differed: Option<BTreeMap<NodeId, Content>>,
 }
 
-/// On core 0 of every node, as long as it runs.
+/// Runs anti-entropy on core 0 of every node until shutdown.
 pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
     let runtime = cores.runtime().clone();
-    // When each shard may be looked at again.
+    // The earliest time at which each shard is checked again.
     let mut next_ns: BTreeMap<ShardId, u64> = BTreeMap::new();
     let mut at_hand: Option<Comparison> = None;
     loop {
@@ -67,7 +68,8 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
     }
 }
 
-/// A shard whose first owner is this node, with others beside it that have everything.
+/// Picks a historical shard that is due for a check, is not being moved, has this node as its first owner,
+/// and has only reachable replicas.
 fn next(
     data: &Data,
     this: NodeId,
@@ -90,7 +92,7 @@ fn next(
 
 enum Looked {
     NotAll,
-    /// Somebody still merges.
+    /// A replica is still compacting or is unavailable, or the repair failed.
     Open,
     All,
 }
@@ -101,7 +103,7 @@ impl Comparison {
         shard.is_some_and(|shard| shard.epoch == self.epoch)
     }
 
-    /// Asks whoever has not said what it has.
+    /// Requests the missing digests. Once all have arrived, compares them and repairs a confirmed mismatch.
     async fn go_on(&mut self, cores: &Cores, nodes: &dyn Nodes) -> Looked {
         for owner in
             self.owners.iter().filter(|owner| !self.found.contains_key(owner)).copied().collect::<Vec<_>>()
@@ -120,7 +122,8 @@ impl Comparison {
         if found.values().all(|content| Some(content) == own) {
             return Looked::All;
         }
-        // A late write may have come to one of them before it was read, and to the other one after.
+        // A late write may have reached one replica before its digest was computed and another one after.
+        // Require the same mismatch twice.
         if self.differed.as_ref() != Some(&found) {
             self.differed = Some(found);
             return Looked::NotAll;
@@ -128,25 +131,32 @@ impl Comparison {
         for (owner, content) in found.iter().filter(|(_, content)| Some(*content) != own) {
             let (shard, values) = (self.shard.shard.0, content.values);
             let own = own.map_or(0, |own| own.values);
-            tracing::error!(shard, node = %owner, values, own, "copies of a shard differ: they are put together");
+            tracing::error!(
+                shard,
+                node = %owner,
+                values,
+                local_values = own,
+                "replicas of a shard differ; repairing them"
+            );
             if let Err(reason) = self.put_together(cores, nodes, *owner).await {
-                tracing::warn!(shard, node = %owner, reason, "copies that differ are compared again later");
+                tracing::warn!(shard, node = %owner, reason, "failed to repair a divergent replica; will retry");
                 return Looked::Open;
             }
         }
         Looked::All
     }
 
-    /// Takes what another owner has beneath this node's copy, which then is the other one's, too.
+    /// Merges `node`'s replica into the local one without overwriting existing points, then makes `node` drop
+    /// its replica and copy the result.
     async fn put_together(&self, cores: &Cores, nodes: &dyn Nodes, node: NodeId) -> Result<(), String> {
         let ShardRef { shard, group } = self.shard;
-        let core = place(cores, shard, group).ok_or("the shard is gone")?;
+        let core = place(cores, shard, group).ok_or("the shard no longer exists on this node")?;
         let from = OtherOwner { cores, nodes, node, shard: self.shard, core };
         let manifest = from.ask(Wanted::All).await?;
         let listed =
             Manifest::from_bytes(&manifest).map_err(|(_, what)| format!("malformed manifest: {what}"))?;
         if !listed.tombstones.is_empty() {
-            return Err("something was deleted meanwhile".to_owned());
+            return Err("a delete arrived during the repair".to_owned());
         }
         from.fetch_files(&manifest).await?;
         for file in &listed.files {
@@ -158,7 +168,7 @@ impl Comparison {
     }
 }
 
-/// `None`: the owner cannot say.
+/// Requests the digest of `owner`'s replica. Returns `None` if the request fails.
 async fn content_of(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, owner: NodeId) -> Option<ContentNow> {
     let bytes = match owner == nodes.this() {
         true => {

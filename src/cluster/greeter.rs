@@ -1,4 +1,4 @@
-//! The first words between nodes: how one finds another, and who may come in.
+//! Establishes connections between nodes: name resolution, TLS and the authentication handshake.
 
 use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -17,13 +17,13 @@ use tidemark_net::socket::{BoxStream, Connector};
 use super::{Access, Call, CallError};
 use crate::runtime::{Priority, Runtime};
 
-/// All that comes before the first call: the way there, TLS, greetings.
+/// Time limit for connection setup, including TCP, TLS and the handshake.
 pub const GREETING_MAX: Duration = Duration::from_secs(5);
 
-/// Requests one connection may have here at a time: as much as between two cores.
+/// Limit on the bytes of in-flight requests per inbound connection. Matches the limit between two cores.
 pub const ROOM: Room = Room { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
 
-/// What a core meets other nodes with; cheap to clone.
+/// Opens and accepts connections for one core. Cheap to clone.
 #[derive(Clone)]
 pub struct Greeter {
     pub runtime: Runtime,
@@ -36,13 +36,13 @@ impl Greeter {
         Self { runtime, access, connector }
     }
 
-    /// How this node introduces itself from now on.
+    /// Sets the IDs that this node presents in later handshakes.
     pub fn call_itself(&self, cluster: u64, node: NodeId) {
         self.access.name.set(cluster, node);
     }
 
-    /// Starts what moves the bytes of a connection. Not in the queue of small words: much may come at once, which has to leave turns to
-    /// others.
+    /// Spawns a connection's I/O task. It does not run at control priority, because a burst of data must not
+    /// starve other tasks.
     pub fn spawn(&self, lane: Lane, moving: impl Future<Output = ()> + 'static) {
         let priority = match lane {
             Lane::Prompt => Priority::Ingest,
@@ -65,8 +65,8 @@ impl Greeter {
         Ok(Identity { cluster, node, wall_ns: self.runtime.wall_ns(), room: ROOM, nonce: nonce()? })
     }
 
-    /// Opens a connection to whoever has this address, which must be `expected` unless that is 0. With it comes what moves
-    /// its bytes.
+    /// Connects to `address` and verifies that the peer is `expected`, unless that is 0. Returns the client
+    /// and the future that drives its I/O.
     pub async fn dial(
         &self,
         address: &str,
@@ -86,11 +86,11 @@ impl Greeter {
             Ok((stream, agreed))
         };
         let met = self.runtime.timeout(GREETING_MAX, met).await;
-        let (stream, agreed) = met.unwrap_or(Err(Error::Timeout("nobody answers there")))?;
+        let (stream, agreed) = met.unwrap_or(Err(Error::Timeout("timed out connecting to the node")))?;
         Ok(Client::new(stream, &agreed, self.clock()))
     }
 
-    /// Greets whoever has connected. The stream is as it was accepted.
+    /// Performs the server side of TLS and the handshake on a newly accepted stream.
     pub async fn welcome(&self, mut stream: BoxStream) -> Result<(BoxStream, Agreed), Error> {
         stream.keep_little_unsent();
         let met = async {
@@ -102,7 +102,7 @@ impl Greeter {
             Ok((stream, agreed))
         };
         let met = self.runtime.timeout(GREETING_MAX, met).await;
-        met.unwrap_or(Err(Error::Timeout("it connected and said nothing")))
+        met.unwrap_or(Err(Error::Timeout("the peer did not complete the handshake in time")))
     }
 
     async fn resolve(&self, address: &str) -> Result<SocketAddr, Error> {
@@ -111,12 +111,13 @@ impl Greeter {
         }
         let name = address.to_owned();
         let resolved = self.runtime.offload(move || name.to_socket_addrs().map(|mut all| all.next())).await;
-        let busy = || std::io::Error::other("names are not resolved now");
+        let busy = || std::io::Error::other("name resolution is temporarily unavailable");
         let address = resolved.ok_or_else(busy)??;
-        address.ok_or_else(|| std::io::Error::other("the name has no address").into())
+        address.ok_or_else(|| std::io::Error::other("the host name did not resolve to any address").into())
     }
 
-    /// Asks whoever has this address, over a connection for this one question: who joins knows no more than that.
+    /// Sends one RPC to `address` over a temporary connection. A joining node uses this because it knows no
+    /// node IDs yet.
     pub async fn ask(
         &self,
         address: &str,
@@ -131,7 +132,7 @@ impl Greeter {
         let mut answered = client.ask(request)?;
         let answer = async { Some(answered.whole().await) };
         let ended = async {
-            // All calls have heard why before.
+            // A connection error is also delivered to the pending RPC, so it can be ignored here.
             let _ = moving.await;
             std::future::pending().await
         };
@@ -141,5 +142,5 @@ impl Greeter {
 }
 
 pub fn no_answer(time: Duration) -> String {
-    format!("no answer within {time:?}")
+    format!("no response within {time:?}")
 }

@@ -1,13 +1,15 @@
-//! Files of all shards of a cluster for programs that speak to one node: backups, what brings them back, moves. What lies on other
-//! nodes is asked of them.
+//! Gives backup, restore and migration tools access to all shards of the cluster through a single node, which
+//! forwards requests for remote shards.
 //!
-//! A backup has every write that was acknowledged before it began:
-//! 1. [`moment`]: the greatest clock of all nodes is taken, and waited for until everything older is with its owners.
-//! 2. [`list`]: an owner of the shard that has all of that brings it into files.
-//! 3. [`read`]: the files are fetched of that owner.
+//! A backup contains every write that was acknowledged before it began:
+//! 1. [`backup_point`] takes the highest HLC timestamp of all nodes and waits until all older writes are
+//!    replicated.
+//! 2. [`list`] makes an up-to-date replica flush the shard to files.
+//! 3. [`read`] fetches those files from that replica.
 //!
-//! [`Call::Bring`]: asked shard, group, u8 0 fields with the types wanted | 1 a part of a file: its sender's name for it, offset, bytes |
-//! 2 all parts are there: the name; answered as [`Call::Files`].
+//! [`RpcMethod::ImportFiles`]: the request is the shard ID, the shard group ID and an [`ImportRequest`],
+//! tagged with a `u8` (0 `Fields`, 1 `Chunk`, 2 `Finish`). The response is encoded like that of
+//! [`RpcMethod::ShardFiles`].
 
 use std::time::Duration;
 
@@ -25,30 +27,30 @@ use super::watch::Word;
 use super::{Call, NodeState, Nodes};
 use crate::cores::{Cores, FileRequest};
 
-/// A node that does not say its clock by then is away.
+/// A node that does not return its status within this time counts as unreachable.
 const CLOCK_MAX: Duration = Duration::from_secs(1);
 
-/// Until everything older than a moment is with its owners: nodes that are there tell each other every second.
+/// Maximum wait for replication to reach the backup point. Nodes exchange their status every second.
 const SETTLING_MAX: Duration = Duration::from_secs(30);
 
-/// Between two looks.
+/// Interval between checks of the replication progress.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// A file is checked to its last byte before it is taken.
+/// Long, because the owner verifies the entire file before it imports it.
 const TAKING_MAX: Duration = Duration::from_secs(120);
 
-/// As of when a backup is.
+/// The point in time that a backup covers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Moment {
-    /// Everything with a lesser clock is with all its owners. 0: nobody can say.
+    /// All writes below this HLC timestamp are on all their replicas. 0 if that could not be established.
     pub clock: u64,
-    /// Nodes that are away: what they alone had taken cannot be had.
+    /// Unreachable nodes. The backup omits writes that only they have.
     pub silent: Vec<NodeId>,
 }
 
 coded_struct!(Moment { clock, silent });
 
-/// What is brought to an owner.
+/// One step of an import into a replica. `name` is the sender's ID for the file.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Brought {
     Fields(Vec<FieldDefinition>),
@@ -85,12 +87,12 @@ impl Coded for Brought {
                 bytes: Coded::take(bytes)?,
             },
             2 => Self::Whole { name: Coded::take(bytes)? },
-            _ => return Err(Malformed("what is brought")),
+            _ => return Err(Malformed("unknown import request")),
         })
     }
 }
 
-/// Waits until everything that was acknowledged before this call is with all its owners, as far as they are there.
+/// Waits until all writes acknowledged before this call are on all their reachable replicas.
 pub async fn moment(cores: &Cores, nodes: Option<&dyn Nodes>) -> Moment {
     let data = cores.view().current();
     let Some(nodes) = nodes.filter(|_| data.nodes.len() > 1) else { return Moment::default() };
@@ -113,7 +115,8 @@ pub async fn moment(cores: &Cores, nodes: Option<&dyn Nodes>) -> Moment {
         if lag.mark > clock {
             return Moment { clock, silent };
         }
-        // The marks stand still as long as a node is away: then it is enough that nobody else lacks anything.
+        // The watermark cannot advance while a node is down. In that case it is enough that no other node
+        // lags.
         if !silent.is_empty() && lag.behind.iter().all(|node| silent.contains(node)) {
             break;
         }
@@ -122,7 +125,8 @@ pub async fn moment(cores: &Cores, nodes: Option<&dyn Nodes>) -> Moment {
     Moment { clock: 0, silent }
 }
 
-/// Has an owner that has everything before a clock bring a shard into files: who it is, and the manifest that names them.
+/// Makes a replica that has all writes below `clock` flush the shard to files. Returns that node and the
+/// manifest of the files.
 pub async fn list(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
@@ -142,9 +146,9 @@ pub async fn list(
         };
         let mut owners: Vec<NodeId> = info.serving().filter(is_there).collect();
         if owners.is_empty() {
-            return Err(Failure::Away(format!("no node that has shard {} is there", shard.shard)));
+            return Err(Failure::Away(format!("no owner of shard {} is reachable", shard.shard)));
         }
-        // Each shard has its own first owner, always the same: of that the next backup needs only what is new.
+        // Always prefer the same owner for a given shard, so that the next backup can be incremental.
         let first = shard.shard.0 as usize % owners.len();
         owners.rotate_left(first);
         owners.sort_by_key(|node| lag.lack_of(*node));
@@ -159,7 +163,7 @@ pub async fn list(
             };
             match listed {
                 Ok(manifest) if clock == 0 || settled(&manifest) >= clock => return Ok((owner, manifest)),
-                Ok(_) => why = Failure::Away(format!("node {owner} has not everything yet")),
+                Ok(_) => why = Failure::Away(format!("node {owner} has not caught up yet")),
                 Err(error) => why = error,
             }
         }
@@ -170,12 +174,12 @@ pub async fn list(
     }
 }
 
-/// The clock before which a copy has everything.
+/// Returns the HLC timestamp below which the manifest's replica has all writes.
 fn settled(manifest: &[u8]) -> u64 {
     Manifest::from_bytes(manifest).map_or(0, |manifest| manifest.settled.0)
 }
 
-/// Bytes of a file that an owner has listed.
+/// Reads a byte range of a file that `owner` returned from [`list`].
 pub async fn read(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
@@ -193,7 +197,7 @@ pub async fn read(
     read.map_err(|error| Failure::Refused(owner, error))
 }
 
-/// Gives something to an owner; of fields the types that hold.
+/// Sends an import request to `owner`. For `Fields`, returns the field types that are in effect.
 pub async fn bring(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
@@ -210,7 +214,7 @@ pub async fn bring(
     }
 }
 
-/// Answers [`Call::Bring`]; `None`: the body is of another release.
+/// Handles [`RpcMethod::ImportFiles`]. Returns `None` if the request cannot be decoded.
 pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (shard, group, brought): (ShardId, ShardGroupId, Brought) = whole(body).ok()?;
     Some(answered(take(cores, ShardRef { shard, group }, brought).await))

@@ -1,7 +1,7 @@
-//! Another node as one core sees it: its connections, and how fast it answers.
+//! One core's view of a peer: its connections and its response latency.
 //!
-//! A connection is opened by the first call that needs it. One that has ended or failed is opened anew by the next call, or
-//! a moment later and then by each beat, so that a node that comes back is soon known to be there. Until then calls fail at once.
+//! The first RPC opens the connection. After a failure, it is retried with a short backoff and then on every
+//! housekeeping tick, so that a recovered node is detected quickly. Until then, RPCs fail immediately.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,24 +19,24 @@ use super::greeter::Greeter;
 use super::{Call, NodeState};
 use crate::runtime::Priority;
 
-/// A connection for large answers is closed after so long without a call.
+/// A bulk connection is closed after being idle for this long.
 const IDLE_MAX_MS: u64 = 60_000;
 
-/// A node that has not answered for so long is later than usual, whatever is usual.
+/// Lower bound of the response time after which a node counts as slow.
 const LATE_NS: u64 = 50_000_000;
 
-/// So long after it was asked for a sign of life, a node is silent; that is asked one to two seconds after the last one.
+/// A node is unreachable if a ping is unanswered for this long. Pings are sent after one to two idle seconds.
 const SILENT_MS: u64 = 2_000;
 
-/// Between the first attempts to reach a node, each time twice as long; then only beats are left. A node that has just started or
-/// joined is there in a moment.
+/// Number and initial delay of the fast reconnection attempts. The delay doubles each time. These attempts
+/// quickly find a node that has just started or joined. Later ones happen once per tick.
 const ATTEMPTS: u32 = 5;
 const ATTEMPT: Duration = Duration::from_millis(50);
 
-/// A connection that lasted longer was a good one.
+/// A connection that lasted longer than this is reopened immediately when it closes.
 const STABLE_MS: u64 = 1_000;
 
-/// Where nodes are now.
+/// The current RPC address of each node.
 pub type Addresses = Rc<RefCell<BTreeMap<NodeId, String>>>;
 
 pub struct Peer {
@@ -68,18 +68,19 @@ impl Peer {
         Self { prompt: link(Lane::Prompt), bulk: link(Lane::Bulk), replies, silent_since_ns }
     }
 
-    /// The node is a member no more: what is under way ends, and then the connections.
+    /// Closes the connections, after in-flight RPCs finish, because the node has left the cluster.
     pub fn leave(&self) {
         self.prompt.set(State::Idle);
         self.bulk.set(State::Idle);
     }
 
-    /// What answers much has a connection of its own: an acknowledgement waits behind whatever fills the other.
+    /// Returns the connection for `method`. Large responses use their own, so that they do not delay write
+    /// acknowledgments.
     pub fn link(&self, call: Call) -> &Rc<Link> {
         if call.priority() == Priority::Query { &self.bulk } else { &self.prompt }
     }
 
-    /// Seen with every beat: since when it has been silent, if it is.
+    /// Records when the node became unreachable. Called on every housekeeping tick.
     pub fn note_silence(&self, now_ns: u64) {
         let is_silent = self.state(now_ns) == NodeState::Silent;
         self.silent_since_ns.set(is_silent.then(|| self.silent_since_ns.get().unwrap_or(now_ns)));
@@ -104,18 +105,18 @@ impl Peer {
     }
 }
 
-/// How long answers take, smoothed as TCP smooths its round trips.
+/// Estimates the response time with the smoothing that TCP uses for round-trip times.
 #[derive(Default)]
 pub struct Replies {
     mean_ns: Cell<u64>,
     spread_ns: Cell<u64>,
-    /// Those that are awaited, by their begin.
+    /// The start time and unique ID of each in-flight RPC.
     open: RefCell<BTreeSet<(u64, u64)>>,
     next: Cell<u64>,
 }
 
 impl Replies {
-    /// An answer is awaited from now on.
+    /// Registers an in-flight RPC.
     pub fn begin(&self, now_ns: u64) -> Awaited<'_> {
         let entry = (now_ns, self.next.replace(self.next.get() + 1));
         self.open.borrow_mut().insert(entry);
@@ -142,7 +143,7 @@ impl Replies {
     }
 }
 
-/// An answer that is awaited until this is dropped.
+/// Keeps an RPC registered as in flight until dropped.
 pub struct Awaited<'a> {
     replies: &'a Replies,
     entry: (u64, u64),
@@ -160,7 +161,7 @@ impl Drop for Awaited<'_> {
     }
 }
 
-/// One connection to a node, or the wish for one.
+/// A lazily opened connection to a node.
 pub struct Link {
     greeter: Greeter,
     addresses: Addresses,
@@ -168,9 +169,9 @@ pub struct Link {
     lane: Lane,
     state: RefCell<State>,
     is_dialling: Cell<bool>,
-    /// Nobody listened there at the last attempt.
+    /// True if the last attempt failed with "connection refused".
     is_refused: Cell<bool>,
-    /// Attempts since there was a connection.
+    /// Consecutive failed connection attempts.
     failures: Cell<u32>,
     changed: Signal,
     idle_since_ms: Cell<Option<u64>>,
@@ -178,20 +179,20 @@ pub struct Link {
 
 #[derive(Default)]
 enum State {
-    /// Nobody has asked for it.
+    /// No connection has been requested.
     #[default]
     Idle,
     Dialling {
         since_ns: u64,
     },
-    /// Or closed meanwhile, as the client knows.
+    /// The connection may have closed since; see `Client::closed`.
     Open(Rc<Client>),
-    /// Until an attempt succeeds.
+    /// Holds the last error until an attempt succeeds.
     Failing(String),
 }
 
 impl Link {
-    /// The connection, opened if there is none. The error: the last attempt failed.
+    /// Returns the connection, opening it if necessary. Fails immediately if the last attempt failed.
     pub async fn client(self: &Rc<Self>) -> Result<Rc<Client>, String> {
         loop {
             if self.open_client().is_none() && !matches!(&*self.state.borrow(), State::Failing(_)) {
@@ -221,7 +222,7 @@ impl Link {
         }
     }
 
-    /// Begins an attempt, unless there is one.
+    /// Starts a connection attempt unless one is in progress.
     fn open(self: &Rc<Self>) {
         if self.is_dialling.replace(true) {
             return;
@@ -234,16 +235,17 @@ impl Link {
     }
 
     fn set(&self, state: State) {
-        // A connection that ends here may wake who looks at the state.
+        // Drop the old state outside the borrow, because closing a connection may wake code that reads the
+        // state.
         drop(self.state.replace(state));
         self.changed.raise();
     }
 
-    /// From an attempt to the end of the connection.
+    /// Connects, then drives the connection until it closes.
     async fn live(self: Rc<Self>) {
         let Some(address) = self.address() else {
             self.is_dialling.set(false);
-            return self.set(State::Failing(format!("the catalogue has no address of node {}", self.node)));
+            return self.set(State::Failing(format!("the cluster metadata has no address for node {}", self.node)));
         };
         let dialled = self.greeter.dial(&address, self.lane, self.node).await;
         self.is_dialling.set(false);
@@ -260,7 +262,7 @@ impl Link {
         };
         self.failures.set(0);
         if self.address().is_none() {
-            // It left meanwhile.
+            // The node was removed while connecting.
             return self.set(State::Idle);
         }
         self.set(State::Open(Rc::new(client)));
@@ -274,7 +276,8 @@ impl Link {
                 self.set(State::Failing(why));
             }
         }
-        // Whether the node is still there is soon known. One that ends connections as they begin is asked at the next beat.
+        // Reconnect immediately to find out whether the node is still up. If the connection was short-lived,
+        // wait for the next tick to avoid a busy loop.
         let lasted_ms = self.greeter.runtime.monotonic_ms() - begun_ms;
         if is_last && self.lane == Lane::Prompt && lasted_ms > STABLE_MS {
             self.open();
@@ -293,11 +296,12 @@ impl Link {
 
     fn tell(&self, why: &str) {
         if self.greeter.access.told.is_new(why, self.greeter.runtime.wall_ns()) {
-            tracing::info!(node = self.node.0, why, "no connection to a node");
+            tracing::info!(node = self.node.0, reason = why, "no connection to a node");
         }
     }
 
-    /// About once a second. `is_kept`: it is there also while nothing is asked.
+    /// Sends pings, closes idle connections and reconnects. Called about once a second. `keep_alive` keeps
+    /// the connection open even without RPCs.
     pub fn tick(self: &Rc<Self>, is_kept: bool) {
         let (is_prompt, now_ms) = (self.lane == Lane::Prompt, self.greeter.runtime.monotonic_ms());
         if let Some(client) = self.open_client() {
@@ -314,7 +318,7 @@ impl Link {
         if is_prompt && (is_kept || !is_idle) {
             self.open();
         } else if matches!(&*self.state.borrow(), State::Failing(_)) {
-            // The next call tries again.
+            // Let the next RPC retry.
             self.set(State::Idle);
         }
     }

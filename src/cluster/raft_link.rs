@@ -1,5 +1,4 @@
-//! The catalogue over the calls between nodes: the way of the consensus to the other members, their questions to it, and how a
-//! node becomes one of them.
+//! The metadata RPCs: the Raft transport, the handlers for requests from other members, and joining.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -16,17 +15,17 @@ use crate::cores::Cores;
 use crate::meta::{Asked, Command, Data, Link, MetaError, MetaStore, NodeInfo};
 use crate::runtime::{LocalFuture, Priority, Runtime};
 
-/// What is small is answered at once, or comes again.
+/// Timeout for small requests, which either complete quickly or are retried.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// A whole state may take longer on its way.
+/// Timeout for requests above `LARGE_REQUEST_BYTES`, which usually carry a snapshot.
 const STATE_MAX: Duration = Duration::from_secs(60);
 const STATE_BYTES: usize = 128 * 1024;
 
-/// Why a node may not join, where its folders say so.
-pub const FOREIGN_DATA: &str = "data belongs to another cluster; start without -join or with empty folders";
+/// The error for a joining node whose data directories belong to another cluster.
+pub const FOREIGN_DATA: &str = "data belongs to another cluster; start without -join or with empty directories";
 
-/// The way to the other members.
+/// Carries Raft traffic to the other members.
 pub struct RaftLink {
     nodes: Rc<dyn Nodes>,
     spread: Rc<Spread>,
@@ -56,12 +55,12 @@ impl Link for RaftLink {
     }
 }
 
-/// A node that wants to join, or is back.
+/// Sent by a node that wants to join, or by a member that has restarted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct JoinRequest {
-    /// To which its folders belong; 0: to none.
+    /// The ID of the cluster that the node's data belongs to, or 0 if none.
     pub cluster: u64,
-    /// Its id is 0 until the cluster has given it one.
+    /// The node ID is 0 until the cluster assigns one.
     pub node: NodeInfo,
     pub token: u64,
     pub member: u64,
@@ -71,18 +70,18 @@ pub struct JoinRequest {
 #[derive(Debug, Clone, PartialEq)]
 pub enum JoinAnswer {
     Joined(Joined),
-    /// It may not.
+    /// The node may not join.
     Refused(String),
-    /// Nobody can decide it now.
+    /// The join cannot be committed now, for example because there is no leader.
     Later(String),
 }
 
-/// Where a node has joined.
+/// The result of a successful join.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Joined {
     pub cluster: u64,
     pub node: NodeId,
-    /// All there are, with where they are now.
+    /// All members, with their current addresses.
     pub nodes: Vec<NodeInfo>,
 }
 
@@ -112,21 +111,21 @@ impl Coded for JoinAnswer {
             0 => Self::Joined(Coded::take(bytes)?),
             1 => Self::Refused(Coded::take(bytes)?),
             2 => Self::Later(Coded::take(bytes)?),
-            _ => return Err(Malformed("answer to a node that joins")),
+            _ => return Err(Malformed("unknown join response")),
         })
     }
 }
 
-/// Answers other nodes for the catalogue, on the core that keeps it.
+/// Handles metadata RPCs on the core that runs the meta store.
 pub struct CatalogueCalls {
     meta: MetaStore,
     nodes: Rc<dyn Nodes>,
     runtime: Runtime,
-    /// Where this node is now.
+    /// This node's current RPC address.
     address: String,
-    /// Nodes that have moved while there was perhaps no leader to write it down: from where, and to where.
+    /// Old and new addresses of nodes whose address change may not be committed yet, for lack of a leader.
     moved: RefCell<BTreeMap<NodeId, (String, String)>>,
-    /// As soon as their clock is set.
+    /// Set once the clock is initialized.
     cores: OnceCell<Cores>,
 }
 
@@ -135,12 +134,12 @@ impl CatalogueCalls {
         Self { meta, nodes, runtime, address, moved: RefCell::default(), cores: OnceCell::new() }
     }
 
-    /// From now on nodes that start are told the clock.
+    /// Starts returning this node's timestamp to peers that are starting.
     pub(super) fn tell_clock_of(&self, cores: &Cores) {
         let _ = self.cores.set(cores.clone());
     }
 
-    /// Answers a call if it is one of the catalogue's.
+    /// Handles a metadata RPC. Responds with "unsupported" to any other method.
     pub async fn serve(&self, from: NodeId, call: Call, body: Vec<u8>, answer: &mut dyn Answer) {
         let bytes = match call {
             Call::Raft => self.meta.answer(from, Asked::Messages, body),
@@ -160,7 +159,7 @@ impl CatalogueCalls {
             },
             _ => return answer.unsupported(),
         };
-        // Whoever asked may be gone.
+        // The caller may have disconnected.
         let _ = answer.send(bytes).await;
     }
 
@@ -175,7 +174,7 @@ impl CatalogueCalls {
         let command = Command::Join { node, token, member, version };
         let id = match known {
             Some(id) => {
-                // A member that is back may be needed for there to be a leader at all.
+                // Do not wait for the commit, because the returning member may be needed to elect a leader.
                 let meta = self.meta.clone();
                 self.runtime.spawn(Priority::Control, async move {
                     meta.propose(command).await;
@@ -195,7 +194,7 @@ impl CatalogueCalls {
         JoinAnswer::Joined(Joined { cluster: present.cluster_id, node: id, nodes: present.nodes })
     }
 
-    /// What another member says of where nodes are.
+    /// Adopts the node addresses from another member's join response.
     pub fn heard(&self, joined: &Joined) {
         let data = self.meta.current();
         for node in joined.nodes.iter().filter(|node| node.id != self.nodes.this()) {
@@ -207,7 +206,7 @@ impl CatalogueCalls {
         self.nodes.follow(self.nodes.this(), &self.present());
     }
 
-    /// The catalogue, with where nodes are now: what the way to them on this core follows.
+    /// Returns the cluster metadata with uncommitted address changes applied. This core's connections use it.
     pub fn present(&self) -> Data {
         let mut data = Data::clone(&self.meta.current());
         for node in &mut data.nodes {

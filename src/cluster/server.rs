@@ -1,6 +1,7 @@
-//! What other nodes find here: connections are greeted, and their calls handed to a [`Service`].
+//! The RPC server: accepts connections, performs the handshake, and dispatches requests to a [`Service`].
 //!
-//! Whoever is refused is told why, and so is the log, once a minute; nothing else hears of it.
+//! A rejected peer receives the reason, which is also logged at most once a minute. It never reaches the
+//! service.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -18,20 +19,20 @@ use super::greeter::{Greeter, ROOM};
 use super::{Answer, Call, CallError, Service};
 use crate::runtime::Priority;
 
-/// Connections that have not shown who they are; more are closed.
+/// Limit on connections that have not completed the handshake. Further ones are closed.
 const STRANGERS_MAX: usize = 64;
 
-/// After an accept that failed: the process may be out of descriptors.
+/// Delay after a failed accept, because the process may be out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// One per core.
+/// One core's RPC server.
 pub struct Server {
     greeter: Greeter,
-    /// What requests of other nodes may hold.
+    /// The memory budget for inbound requests.
     memory: Pool,
     service: Rc<dyn Service>,
     strangers: Cell<usize>,
-    /// Ends what accepts when it is taken.
+    /// Dropping this sender stops the accept loops.
     accepting: RefCell<Option<flume::Sender<()>>>,
     ended: flume::Receiver<()>,
     open: RefCell<Vec<Weak<server::Server>>>,
@@ -63,7 +64,7 @@ impl Server {
         server
     }
 
-    /// Accepts until this node finishes.
+    /// Accepts connections until [`Self::finish`] is called.
     pub async fn accept<L: Listener>(self: Rc<Self>, listener: L) {
         let ended = async {
             let _ = self.ended.recv_async().await;
@@ -90,7 +91,7 @@ impl Server {
         }
     }
 
-    /// Accepts nobody more, and has the other nodes begin nothing more here.
+    /// Stops accepting connections and signals peers to send no new requests. In-flight requests complete.
     pub fn finish(&self) {
         self.accepting.take();
         self.each(server::Server::finish);
@@ -103,9 +104,9 @@ impl Server {
     }
 
     fn tell(&self, who: &str, why: &str) {
-        // Whoever tries again comes from another port.
+        // Limit by reason only, because each retry comes from a different port.
         if self.greeter.access.told.is_new(why, self.greeter.runtime.wall_ns()) {
-            tracing::warn!(who, why, "a connection to the port between nodes was refused");
+            tracing::warn!(peer = who, reason = why, "rejected a connection to the RPC port");
         }
     }
 
@@ -129,11 +130,11 @@ impl Server {
         let connection = Rc::new(connection);
         self.open.borrow_mut().push(Rc::downgrade(&connection));
         if let Err(error) = moving.await {
-            tracing::debug!(node = from.0, %error, "the connection of a node has ended");
+            tracing::debug!(node = from.0, %error, "inbound RPC connection failed");
         }
     }
 
-    /// Starts what answers a request.
+    /// Spawns the handler for a request.
     fn answer(&self, from: NodeId, request: Request) {
         let Request { call, body, answer, memory } = request;
         let Some(call) = Call::from_number(call) else {
@@ -168,13 +169,13 @@ impl Server {
     }
 }
 
-/// The answer as a [`Service`] sees it.
+/// Adapts a response stream to the interface that a [`Service`] uses.
 struct Given(server::Pieces);
 
 impl Answer for Given {
     fn send(&mut self, piece: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), CallError>> + '_>> {
         Box::pin(async move {
-            let gone = || CallError::Unknown("nobody waits for the answer".to_owned());
+            let gone = || CallError::Unknown("the caller is no longer waiting for the response".to_owned());
             self.0.send(piece).await.then_some(()).ok_or_else(gone)
         })
     }

@@ -1,27 +1,30 @@
-//! Copies of shards for owners that lack them: a node was removed, or there are more nodes or copies than before.
+//! Copies shards to new owners after a node is added or removed, or the replication factor is raised.
 //!
-//! 1. The leader gives shards with too few copies new owners, which join: from now on they get every write, and answer nothing. Where all have
-//!    theirs, it gives nodes with few shards some of those with many ([`moves`]).
-//! 2. The new owner waits until all nodes know of it, and writes that began before have ended.
-//! 3. It has another owner bring all it has of the shard into files, and fetches these, piece by piece.
-//! 4. They go beneath all that it has of the shard itself, in one step ([`Store::take_copy`]).
-//! 5. What the other owner may have lacked itself is noted as a gap, and comes from all owners ([`gaps`](super::hints::gaps)).
-//! 6. The catalogue says that it serves. An owner whose place it takes leaves: when nobody writes to it or asks it any more, it removes what
-//!    it has.
+//! 1. The leader assigns new owners to under-replicated shards. A joining owner receives all writes but
+//!    serves no queries. When no shard is under-replicated, the leader rebalances shards ([`moves`]).
+//! 2. The new owner waits until all nodes know about it and all earlier writes have finished.
+//! 3. It makes another owner flush the shard to files, and fetches them in chunks.
+//! 4. It atomically installs the files as older than its own data for the shard ([`Store::take_copy`]).
+//! 5. Writes that the source may have been missing are recorded as a gap and fetched from all owners
+//!    ([`gaps`](super::hints::gaps)).
+//! 6. The metadata marks the new owner as serving. An owner that it replaces deletes its replica once no
+//!    writes or queries can reach it.
 //!
-//! A copy goes on after a cut ([`next_piece`]), or is begun anew. An owner that lacks writes fetches them in the same way, as a file with all that was
-//! written between the first and the last of them ([`fetch_newer`]).
+//! After a network failure, a copy either resumes ([`fetch_chunk`]) or restarts. Gap repair uses the same
+//! mechanism to fetch a file with all writes in a timestamp range ([`fetch_newer`]).
 //!
-//! [`Call::Files`]: asked varint shard, varint group, and
+//! A [`RpcMethod::ShardFiles`] request is the shard ID, the shard group ID, a `u8` tag and its arguments.
+//! The response is `u8` 0 and a result, or `u8` 1 and an error. All other integers are varints.
 //!
-//!     u8 0   bring it into files
-//!        1   a piece: varint file, varint offset, varint length
-//!        2   bring what was written in a span into a file: varint first clock, varint last one, varint another number for
-//!            each call
-//!        3   what it holds, as a number ([`compare`](super::compare))
-//!
-//! answered u8 0 bytes | 1 an error. The bytes are a manifest, or the piece; of 2 varint a clock, up to which the node has all that comes
-//! by itself, and a manifest; of 3 u8 0 it is being read | 1 not all of it is merged | 2 varint values, varint a sum.
+//! ```text
+//! tag  operation            arguments                   result
+//! 0    flush to files                                   manifest
+//! 1    read a chunk         file, offset, length        bytes
+//! 2    export a range       first and last timestamp,   timestamp below which the source has received
+//!                           unique request token        all pushed writes; manifest
+//! 3    get the digest                                   u8 0 (being computed), 1 (not fully compacted),
+//!                                                       or 2 with the value count and the checksum
+//! ```
 //!
 //! [`Store::take_copy`]: tidemark_engine::store::Store::take_copy
 
@@ -44,42 +47,44 @@ use crate::meta::apply::owners::wants_owners;
 use crate::meta::{Command, Data, Leader, MetaStore, OwnerState};
 use crate::runtime::{Priority, Runtime};
 
-/// Bytes fetched at once, and the pause behind them: clients go first.
+/// The size of a chunk, and the pause after each one, which leaves capacity for client traffic.
 const PIECE_BYTES: u64 = 1 << 20;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// After a piece that did not come.
+/// Delay before a failed chunk request is retried.
 const PIECE_AGAIN: Duration = Duration::from_millis(500);
 
-/// How long it is asked for again: an owner that is heard at least so long, and none for longer than it keeps the files.
+/// Bounds on how long a chunk is retried. The minimum applies only while the source is reachable. The maximum
+/// must not exceed the time for which the source retains the files.
 const PATIENCE_MIN_NS: u64 = 10_000_000_000;
 const PATIENCE_MAX_NS: u64 = 240_000_000_000;
 
-/// The other node may have to write a large cache first.
+/// Long, because the source may have to flush a large cache first.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// Writes that began before all knew the new owner have ended after this.
+/// After this time, writes that began before all nodes knew about a new owner have finished.
 const WRITES_END: Duration = Duration::from_secs(10);
 
-/// A question that began before all knew that an owner leaves has ended after this, or asks another one.
+/// After this time, queries that began before all nodes knew that an owner is leaving have finished or can
+/// fail over to another replica.
 const QUESTIONS_END: Duration = Duration::from_secs(60);
 
-/// After a copy that broke off; twice as long each time.
+/// Backoff after a failed copy. It doubles with each failure.
 const AGAIN: Duration = Duration::from_secs(2);
 const AGAIN_MAX: Duration = Duration::from_secs(60);
 
-/// Between two looks whether shards lack copies: many may lack them at once.
+/// Interval between the leader's placement checks. One check handles many shards.
 const LOOKS: Duration = Duration::from_secs(5);
 
-/// Asked of another owner about a shard.
+/// The request of [`RpcMethod::ShardFiles`].
 type Asked = (ShardId, ShardGroupId, Wanted);
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Wanted {
     All,
-    /// A file, an offset and a length.
+    /// Reads a chunk, given the file ID, offset and length.
     Piece(u64, u64, u64),
-    /// What was written between two clocks, and another number for each call.
+    /// Exports the writes in an inclusive range of HLC timestamps. The second value is unique per request.
     Newer((u64, u64), u64),
     Content,
 }
@@ -106,16 +111,16 @@ impl Coded for Wanted {
             1 => Self::Piece(Coded::take(bytes)?, Coded::take(bytes)?, Coded::take(bytes)?),
             2 => Self::Newer(Coded::take(bytes)?, Coded::take(bytes)?),
             3 => Self::Content,
-            _ => return Err(Malformed("what is wanted of a shard")),
+            _ => return Err(Malformed("unknown shard file operation")),
         })
     }
 }
 pub(super) type Answered = Result<Vec<u8>, tidemark_engine::Error>;
 
-/// Why an owner did not do what it was asked for.
+/// An error from a file operation on a replica.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Failure {
-    /// Nothing came of it: it may be asked again, or another one.
+    /// The replica was unavailable. The caller may retry or use another replica.
     Away(String),
     Refused(NodeId, tidemark_engine::Error),
 }
@@ -129,7 +134,7 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// Asks another owner, and waits for a large cache to be written.
+/// Sends a [`RpcMethod::ShardFiles`] request to `owner`.
 pub(super) async fn ask(
     nodes: &dyn Nodes,
     owner: NodeId,
@@ -141,7 +146,7 @@ pub(super) async fn ask(
     outcome(owner, answer)
 }
 
-/// What a node says, or why it could not do it.
+/// Decodes a response produced by [`encode_response`].
 pub(super) fn outcome(node: NodeId, answer: Result<Vec<u8>, CallError>) -> Result<Vec<u8>, Failure> {
     let away = |why: String| Failure::Away(format!("node {node}: {why}"));
     let answer = answer.map_err(|error| away(error.to_string()))?;
@@ -149,11 +154,11 @@ pub(super) fn outcome(node: NodeId, answer: Result<Vec<u8>, CallError>) -> Resul
         Some((0, bytes)) => Ok(bytes.to_vec()),
         Some((_, error)) => Err(whole(error)
             .map_or_else(|malformed| away(malformed.0.to_owned()), |error| Failure::Refused(node, error))),
-        None => Err(away("it says nothing".to_owned())),
+        None => Err(away("empty response".to_owned())),
     }
 }
 
-/// As [`outcome`] reads it.
+/// Encodes a result as a tag byte followed by the payload or the error.
 pub(super) fn answered(answer: Answered) -> Vec<u8> {
     match answer {
         Ok(bytes) => [&[0], &bytes[..]].concat(),
@@ -161,7 +166,7 @@ pub(super) fn answered(answer: Answered) -> Vec<u8> {
     }
 }
 
-/// Answers [`Call::Files`]; `None`: the body is of another release.
+/// Handles [`RpcMethod::ShardFiles`]. Returns `None` if the request cannot be decoded.
 pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (shard, group, wanted): Asked = whole(body).ok()?;
     let answer: Answered = match place(cores, shard, group) {
@@ -175,7 +180,7 @@ pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
                     cores.file(core, FileRequest::Read { shard, file, offset, length }).await
                 }
                 Wanted::Newer((since, until), token) => {
-                    // What comes later may not be in the file.
+                    // Read this before the export, because writes that arrive later may not be in the file.
                     let arrived = bytes_of(&cores.lag().arrived);
                     let span = (since, 0)..(until.saturating_add(1), 0);
                     let request = FileRequest::ListNewer { shard, span, token };
@@ -187,12 +192,15 @@ pub async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     Some(answered(answer))
 }
 
-/// The core of this node that has a shard.
+/// Returns the local core that holds a shard, if any.
 pub(super) fn place(cores: &Cores, shard: ShardId, group: ShardGroupId) -> Option<usize> {
     cores.core_of(cores.view().current().live_group(group)?.shard(shard)?)
 }
 
-/// On core 0 of every node, as long as it runs. `silent`: nodes that get no new shards. `lack` notes what this one lacks.
+/// Copies shards to this node and, on the leader, changes shard placement. Runs on core 0 until shutdown.
+///
+/// `unreachable` returns the nodes that must not get new shards. `record_gaps` records writes that this node
+/// is missing.
 pub async fn run(
     cores: Cores,
     nodes: Rc<dyn Nodes>,
@@ -217,10 +225,10 @@ pub async fn run(
         let unasked_index = no_questions.long_since(known_index, now_ns);
         if meta.leader() == Leader::This && now_ns >= looked_ns + LOOKS.as_nanos() as u64 {
             looked_ns = now_ns;
-            // Who lacks something may get it from an owner that leaves.
+            // Do not remove owners while any node lags, because it may need to fetch writes from them.
             let unasked_index = if cores.lag().behind.is_empty() { unasked_index } else { 0 };
             if let Some(command) = next_change(&data, silent(), unasked_index, runtime.wall_ns()) {
-                // Without more than half of the voters it is tried again.
+                // If there is no quorum, the next check retries.
                 let _ = cores.propose(command).await;
             }
         }
@@ -232,11 +240,11 @@ pub async fn run(
             let (cores, nodes, lack) = (cores.clone(), Rc::clone(&nodes), Rc::clone(&lack));
             async move { fetch(&cores, &*nodes, shard, &lack).await }
         };
-        // Only this is work: to look for it leaves the core at rest.
+        // Only the copy runs as background work, so that polling does not keep the core from idling.
         let Some(fetched) = runtime.run(Priority::Background, fetching).await else { return };
         match fetched {
             Ok(bytes) => {
-                tracing::info!(shard = shard.shard.0, bytes, "has a copy of a shard");
+                tracing::info!(shard = shard.shard.0, bytes, "copied a shard from another replica");
                 let ShardRef { shard, group } = shard;
                 let noted =
                     cores.propose(Command::NoteCopied { group, shard, node: NodeId(cores.node()) }).await;
@@ -247,7 +255,7 @@ pub async fn run(
                 tracing::warn!(
                     shard = shard.shard.0,
                     reason,
-                    "a copy of a shard broke off; it is begun anew"
+                    "failed to copy a shard; will retry"
                 );
                 wait_ns = runtime.monotonic_ns() + again.as_nanos() as u64;
                 again = AGAIN_MAX.min(2 * again);
@@ -256,8 +264,8 @@ pub async fn run(
     }
 }
 
-/// What the leader changes about who owns what, if anything. `unasked`: all have known the catalogue up to there for so long that no question goes
-/// by an older one.
+/// Returns the leader's next change to shard ownership, if any. No running query uses metadata older than
+/// `drained_index`.
 fn next_change(data: &Data, silent: Vec<NodeId>, unasked: u64, now: i64) -> Option<Command> {
     let left = moves::leaving(data, unasked);
     if !left.is_empty() {
@@ -270,7 +278,8 @@ fn next_change(data: &Data, silent: Vec<NodeId>, unasked: u64, now: i64) -> Opti
     (!moves.is_empty()).then_some(Command::MoveShards { moves })
 }
 
-/// The newest shard that a node still has to fetch, of those that got their owners up to an index of the catalogue.
+/// Returns the newest shard that `node` has yet to copy, among those whose owners last changed at or before
+/// metadata index `index`.
 fn joining(data: &Data, node: NodeId, index: u64) -> Option<ShardRef> {
     let joining = data.shards_of(node).filter(|(.., owner)| owner.state == OwnerState::Joining);
     let newest = joining.filter(|(_, shard, _)| shard.epoch <= index);
@@ -278,11 +287,13 @@ fn joining(data: &Data, node: NodeId, index: u64) -> Option<ShardRef> {
     newest.map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id })
 }
 
-/// Since when all nodes know the catalogue up to an index.
+/// Tracks how long all nodes have known each metadata index, to determine when operations that used older
+/// metadata have finished.
 struct AllKnow {
-    /// How long what began before may take.
+    /// The maximum duration of an operation.
     long_ns: u64,
-    /// Ascending; the first one for long.
+    /// Each index with the time at which all nodes knew it, ascending. Only the newest drained one is
+    /// retained.
     indices: VecDeque<(u64, u64)>,
 }
 
@@ -291,7 +302,8 @@ impl AllKnow {
         Self { long_ns: long.as_nanos() as u64, indices: VecDeque::new() }
     }
 
-    /// The index up to which nothing goes by an older catalogue any more.
+    /// Records that all nodes know `index`, and returns the highest index known for the full drain time,
+    /// or 0.
     fn long_since(&mut self, index: u64, now_ns: u64) -> u64 {
         if self.indices.back().is_none_or(|(known, _)| *known < index) {
             self.indices.push_back((index, now_ns));
@@ -304,18 +316,19 @@ impl AllKnow {
     }
 }
 
-/// Fetches a shard from another owner; how many bytes.
+/// Copies a shard from another owner and returns the number of bytes fetched.
 async fn fetch(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, lack: &Lack) -> Result<u64, String> {
-    let gone = || "the shard is gone".to_owned();
+    let gone = || "the shard no longer exists on this node".to_owned();
     let core = place(cores, shard.shard, shard.group).ok_or_else(gone)?;
     let data = cores.view().current();
     let info = data.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or_else(gone)?;
     let lag = cores.lag();
     let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Silent);
-    // A delete from before this node joined comes only with the copy.
+    // A delete that predates this node's ownership arrives only through the copy, so the source must have
+    // applied it.
     let open = || data.pending_deletes.iter().filter(|delete| !delete.left.contains(&nodes.this()));
     let source = source.filter(|node| !open().any(|delete| delete.left.contains(node)));
-    let source = source.min_by_key(|node| lag.is_behind(*node)).ok_or("no other owner is there")?;
+    let source = source.min_by_key(|node| lag.is_behind(*node)).ok_or("no up-to-date replica is reachable")?;
     let from = OtherOwner { cores, nodes, node: source, shard, core };
     let manifest = from.ask(Wanted::All).await?;
     let fetched = from.fetch_files(&manifest).await?;
@@ -329,7 +342,8 @@ async fn fetch(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, lack: &Lack) -
     Ok(fetched)
 }
 
-/// Fetches what another owner has that was written between two clocks. Answers up to which clock that node has all that comes to it by itself.
+/// Fetches the writes in an inclusive range of HLC timestamps from `node`. Returns the timestamp below which
+/// that node had received all writes pushed to it.
 pub async fn fetch_newer(
     cores: &Cores,
     nodes: &dyn Nodes,
@@ -337,11 +351,12 @@ pub async fn fetch_newer(
     node: NodeId,
     span: (u64, u64),
 ) -> Result<u64, String> {
-    let core = place(cores, shard.shard, shard.group).ok_or("the shard is gone")?;
+    let core = place(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
     let from = OtherOwner { cores, nodes, node, shard, core };
-    // The other node is not to write a file that this one cannot take.
+    // Check first, so that the source does not export a file that this node cannot store.
     cores.ask(core, CoreRequest::CheckWritable).await.map_err(|error| error.to_string())?;
-    // What is older has been here, and what replaced it may have no version any more.
+    // Skip writes below the local watermark. They were already applied, and rows that overwrote them may no
+    // longer have versions.
     let settled =
         cores.file(core, FileRequest::Settled { shard }).await.map_err(|error| error.to_string())?;
     let settled = whole::<u64>(&settled).map_err(|malformed| malformed.0.to_owned())?;
@@ -358,11 +373,11 @@ pub async fn fetch_newer(
         let taken = cores.file(core, FileRequest::TakeNewer { shard, manifest }).await;
         taken.map_err(|error| error.to_string())?;
     }
-    tracing::info!(shard = shard.shard.0, %node, bytes, "has what another owner had since writes were given up");
+    tracing::info!(shard = shard.shard.0, %node, bytes, "fetched missing writes from another replica");
     Ok(arrived)
 }
 
-/// Another owner, and where what it gives goes.
+/// A remote replica to fetch from, and the local core that stores the files.
 pub(super) struct OtherOwner<'a> {
     pub cores: &'a Cores,
     pub nodes: &'a dyn Nodes,
@@ -377,16 +392,16 @@ impl OtherOwner<'_> {
         answer.map_err(|failure| failure.to_string())
     }
 
-    /// Fetches all files that a manifest names; how many bytes.
+    /// Fetches all files in a manifest and returns their total size in bytes.
     pub async fn fetch_files(&self, manifest: &[u8]) -> Result<u64, String> {
         let (shard, mut fetched) = (self.shard, 0);
         let listed =
             Manifest::from_bytes(manifest).map_err(|(_, what)| format!("malformed manifest: {what}"))?;
         let told = |error: tidemark_engine::Error| error.to_string();
         let room = self.cores.file(self.core, FileRequest::Room).await.map_err(told)?;
-        // Clients need the disk, too.
+        // Use at most half of the free space, to leave the rest for client writes.
         if whole::<u64>(&room).is_ok_and(|free| free / 2 < listed.files.iter().map(|file| file.bytes).sum()) {
-            return Err("the disk has too little room".to_owned());
+            return Err("not enough disk space: the copy needs more than half of the free space".to_owned());
         }
         let runtime = self.cores.runtime();
         let (begun_ns, is_heard) =
@@ -401,7 +416,7 @@ impl OtherOwner<'_> {
                     .await
                     .map_err(|failure| failure.to_string())?;
                 if bytes.len() as u64 != length {
-                    return Err(format!("node {} gave {} bytes of {length}", self.node, bytes.len()));
+                    return Err(format!("node {} returned {} bytes instead of {length}", self.node, bytes.len()));
                 }
                 bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
                 let request = FileRequest::Put { shard, name: file.id, offset, bytes };
@@ -415,8 +430,8 @@ impl OtherOwner<'_> {
     }
 }
 
-/// Asks for a piece again while the road to the other owner is broken: for as long as the copy has taken so far, which is what it
-/// costs to begin anew.
+/// Fetches a chunk, retrying while the source is unavailable. Retries last about as long as the copy has
+/// taken so far, because that is the cost of restarting it.
 async fn next_piece(
     runtime: &Runtime,
     begun_ns: u64,
@@ -459,8 +474,8 @@ mod tests {
             })
         };
         assert!(goes_on(600, 120, false));
-        assert!(!goes_on(600, 300, false), "the files are not kept for so long");
-        assert!(!goes_on(1, 5, false), "another owner may be there");
+        assert!(!goes_on(600, 300, false), "the source does not retain the files that long");
+        assert!(!goes_on(1, 5, false), "another replica may be reachable");
         assert!(goes_on(1, 5, true));
     }
 

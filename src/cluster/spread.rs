@@ -1,8 +1,10 @@
-//! A command is answered when the other nodes have its effect, too: behind a load balancer the next request goes to any of them.
+//! Delays the response to a metadata command until the other nodes have applied it, because a load balancer
+//! may send the client's next request to any of them.
 //!
-//! One that is silent is not waited for. One that takes too long delays a single command, and no other until it has caught up.
+//! Unreachable nodes are skipped. A slow node delays one command and is then skipped until it catches up.
 //!
-//! [`Call::Reached`]: asked varint an index of the catalogue, answered u8 whether all cores of the node have it.
+//! [`RpcMethod::WaitApplied`]: the request is a metadata index as a varint. The response is a `u8` that says
+//! whether all cores of the node have applied it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,18 +17,19 @@ use tidemark_engine::together::together;
 use super::{Call, NodeState, Nodes};
 use crate::cores::Cores;
 
-/// A node that is well needs two writes to its disk.
+/// A healthy node needs only two disk writes to apply a command.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The side that waits.
+/// Waits for peers to apply metadata commands.
 #[derive(Default)]
 pub struct Spread {
-    /// By node, the last index that it did not have in time.
+    /// The last index that each slow node failed to apply in time.
     missed: RefCell<BTreeMap<NodeId, u64>>,
 }
 
 impl Spread {
-    /// Until `members` have the catalogue up to `index`. All that are there are known to have it up to `known`.
+    /// Waits until `members` have applied `index`, or until the timeout. All reachable nodes are known to
+    /// have applied `applied_index`.
     pub async fn wait(&self, nodes: &dyn Nodes, mut members: Vec<NodeId>, index: u64, known: u64) {
         self.missed.borrow_mut().retain(|_, missed| *missed > known);
         members.retain(|node| {
@@ -43,7 +46,8 @@ impl Spread {
     }
 }
 
-/// Answers [`Call::Reached`] on core 0, without `cores` while they start. `None`: the body is of another release.
+/// Handles [`RpcMethod::WaitApplied`] on core 0. `cores` is `None` during startup. Returns `None` if the
+/// request cannot be decoded.
 pub async fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let index = whole(body).ok()?;
     let Some(cores) = cores else { return Some(bytes_of(&false)) };

@@ -1,4 +1,4 @@
-//! Two nodes on a simulated network, whatever the seed makes of it.
+//! RPC tests with two nodes on a simulated network with seeded delays.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -20,10 +20,11 @@ use crate::runtime::{LocalFuture, Priority, Runtime};
 
 const TIME: Duration = Duration::from_secs(10);
 
-/// Answers a scan with a hundred pieces, a write after a second, and everything else with what was asked.
+/// Responds to a scan with 100 chunks, and echoes other requests. Writes take one second, and schema queries
+/// are unsupported.
 struct Echo {
     runtime: Runtime,
-    /// Pieces that were taken, and writes that were done.
+    /// The number of chunks sent and of bytes written.
     pieces: Cell<usize>,
     written: Cell<usize>,
     asked_by: RefCell<Vec<NodeId>>,
@@ -75,7 +76,7 @@ fn member(node: u64, address: SocketAddr) -> NodeInfo {
     }
 }
 
-/// A node of cluster 1, whose members are 1 and 2.
+/// Starts a node of cluster 1, whose members are nodes 1 and 2.
 fn start(simulation: &Simulation, network: &Network, node: u64, secret: &str) -> Node {
     let runtime = simulation.runtime();
     let nodes = [1, 2].map(|node| member(node, SocketAddr::new(host(node), 8088))).to_vec();
@@ -109,7 +110,7 @@ const SECRET: [&str; 2] = ["the same"; 2];
 #[test]
 fn a_node_asks_another_and_hears_all_of_the_answer() {
     simulate(10, SECRET, |_, _, one, two| async move {
-        assert_eq!(one.peers.state(NodeId(2)), NodeState::Up { reply_ns: 0 }, "nobody has asked it yet");
+        assert_eq!(one.peers.state(NodeId(2)), NodeState::Up { reply_ns: 0 }, "no RPC has been sent yet");
         for bytes in [0, 10, 300_000] {
             let answer = one.peers.call(NodeId(2), Call::Propose, vec![5; bytes], TIME).await;
             assert_eq!(answer, Ok(vec![5; bytes]));
@@ -135,7 +136,7 @@ fn a_question_ends_with_its_asker_and_a_change_does_not() {
         let mut pieces = one.peers.stream(NodeId(2), Call::Scan, vec![], TIME).await.unwrap();
         assert!(pieces.next().await.unwrap().is_some());
         runtime.sleep(Duration::from_secs(5)).await;
-        assert!(two.echo.pieces.get() < 100, "what nobody takes is not made");
+        assert!(two.echo.pieces.get() < 100, "backpressure must pause the scan");
         drop(pieces);
         let short = Duration::from_millis(100);
         let late = one.peers.call(NodeId(2), Call::Write, vec![1; 70_000], short).await;
@@ -165,7 +166,7 @@ fn a_node_that_cannot_be_reached_is_late_then_silent_and_up_again_when_it_can() 
         let begun_ms = runtime.monotonic_ms();
         let refused = one.peers.call(NodeId(2), Call::Raft, vec![1], TIME).await;
         assert!(matches!(refused, Err(CallError::NotSent(_))), "{refused:?}");
-        assert_eq!(runtime.monotonic_ms(), begun_ms, "nobody waits for a node that is silent");
+        assert_eq!(runtime.monotonic_ms(), begun_ms, "RPCs to an unreachable node must fail immediately");
         network.open_road(host(2), host(1), true);
         runtime.sleep(Duration::from_secs(8)).await;
         assert!(matches!(one.peers.state(NodeId(2)), NodeState::Up { .. }));

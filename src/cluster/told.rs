@@ -1,4 +1,4 @@
-//! What was logged lately: the same reason is told once a minute, whichever core meets it.
+//! Limits each distinct log message to once a minute across all cores.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -6,11 +6,11 @@ use crate::runtime::Gauges;
 
 const EVERY_MS: u64 = 60_000;
 
-/// Reasons are kept by their hashes. Two that meet in one place hide each other for a minute; strangers who think of many fill
-/// no memory and no log.
+/// Reasons are hashed into a fixed number of slots, so a peer that provokes many different errors cannot
+/// exhaust memory or flood the log. Reasons that collide suppress each other for a minute.
 const PLACES: usize = 64;
 
-/// One per node; cheap to clone.
+/// A rate limiter shared by all cores of a node. Cheap to clone.
 #[derive(Clone)]
 pub struct Told(Gauges);
 
@@ -21,7 +21,7 @@ impl Default for Told {
 }
 
 impl Told {
-    /// Whether it is to be told now.
+    /// Returns true if `reason` should be logged now, and if so suppresses it for the next minute.
     pub fn is_new(&self, reason: &str, wall_ns: i64) -> bool {
         let (place, now_ms) = (xxh3_64(reason.as_bytes()) as usize % PLACES, wall_ns as u64 / 1_000_000);
         let is_new = now_ms.abs_diff(self.0.get(place)) >= EVERY_MS;

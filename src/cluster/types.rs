@@ -1,7 +1,9 @@
-//! Types of new fields, as the node decides them that is the registrar of their group: first arrival wins.
+//! Assigns the types of new fields. Each shard group has one node as its field type authority, and the first
+//! type to reach that node wins.
 //!
-//! It asks the others first: somebody else may have decided it before. One that is cut off from most others decides
-//! nothing: another may have taken its place. So may be after a restart, however short: first it asks who decides now.
+//! The authority first queries its peers, because a previous authority may already have assigned a type. It
+//! assigns nothing while it knows of no leader, because it may have been replaced. That can also happen
+//! during a short restart, so it catches up with the metadata and confirms its role first.
 
 use std::time::Duration;
 
@@ -14,12 +16,13 @@ use super::{Call, NodeState, Nodes};
 use crate::cores::Cores;
 use crate::meta::Data;
 
-/// How long another node may take to say what it knows.
+/// Timeout for fetching a peer's known field types.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
 type Fields = Vec<FieldDefinition>;
 
-/// The types that hold from now on. The error is for whoever writes.
+/// Assigns types to `fields` and returns the types in effect. The error message is returned to the writing
+/// client.
 pub async fn decide(
     cores: &Cores,
     nodes: &dyn Nodes,
@@ -29,12 +32,12 @@ pub async fn decide(
     let data = cores.view().current();
     if data.nodes.len() > 1 {
         if !cores.lag().has_leader {
-            return Err("it is cut off from most others".to_owned());
+            return Err("the node cannot reach a majority of the cluster".to_owned());
         }
         cores.catch_up().await;
         let present = cores.view().current();
         if present.live_group(group).is_none_or(|info| info.registrar != NodeId(cores.node())) {
-            return Err("another node does by now".to_owned());
+            return Err("another node now assigns field types for this shard group".to_owned());
         }
         if is_being_freed(&present, group, &asked) {
             return Err("a delete of the measurement is in progress".to_owned());
@@ -54,8 +57,8 @@ pub async fn decide(
     cores.register_fields(group, asked).await.map_err(|error| error.to_string())
 }
 
-/// Returns whether a running delete frees the types of one of these measurements. Until it ends, some nodes have
-/// forgotten the old types and others have not, so a decision could bring them back.
+/// Returns true if a running delete frees the field types of one of these measurements. Until it finishes,
+/// only some nodes have dropped the old types, so an assignment could restore them.
 fn is_being_freed(data: &Data, group: ShardGroupId, asked: &Fields) -> bool {
     let running = data.pending_deletes.iter().filter(|delete| !delete.is_answered);
     running.map(|delete| &delete.target).any(|target| {
@@ -74,7 +77,8 @@ async fn known_to(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId, asked: &
     answer.ok().and_then(|bytes| whole(&bytes).ok()).unwrap_or_default()
 }
 
-/// Answers [`Call::KnownFields`]: those fields that this node knows. `None`: the body is of another release.
+/// Handles [`RpcMethod::KnownFields`] by returning the requested fields that this node knows. Returns `None`
+/// if the request cannot be decoded.
 pub async fn known(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (group, asked): (ShardGroupId, Fields) = whole(body).ok()?;
     let known = cores.known_fields(group, asked).await.unwrap_or_default();

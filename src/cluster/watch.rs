@@ -1,15 +1,20 @@
-//! Watches how far nodes are: what may still come to each of them, and who lacks something.
+//! Tracks replication progress across the cluster.
 //!
-//! Every node can say what it owes the others ([`Word`]): writes and deletes that are on their way, and those it keeps for later.
-//! Core 0 asks all of them about once a second, and itself; more often while one of them is busy. From the answers follow
-//! - this node's mark: everything older is with all whom it belongs to, so that its files need no versions below it;
-//! - who is behind: others are asked for its shards meanwhile, if there are any;
-//! - who has ended, perhaps in the midst of giving a write to its owners: whoever took it keeps it for the others.
+//! Each node reports a [`ReplicationStatus`] that lists, for every peer, the oldest write or delete that is
+//! still in flight or queued as a hint. Core 0 polls all nodes, including its own, about once a second, and
+//! more often under heavy ingest. From the responses it derives:
+//! - This node's watermark. All older writes are on all their replicas, so files need no row versions below
+//!   it.
+//! - The nodes that are behind. Queries use other replicas of their shards where possible.
+//! - The nodes that have stopped, possibly while replicating a write. Each replica that received such a write
+//!   re-replicates it by queuing hints for the other owners.
 //!
-//! A node that starts is behind until all that are there have said that it lacks nothing, and so is one that is cut off
-//! from most others. One that is silent holds the marks
-//! back until it is there again, or removed: it may keep writes for others, and know some that nobody else has. So does what a node
-//! lacks that nobody keeps for it any more: by the versions it is told what is newer.
+//! A starting node is behind until all reachable peers report that it is missing nothing. A node in a
+//! minority partition is also behind.
+//!
+//! An unreachable node holds back all watermarks until it recovers or is removed, because it may have hints
+//! or writes that no other node has. A gap also holds them back, because its repair needs row versions to
+//! resolve conflicts.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -26,48 +31,52 @@ use super::{Call, NodeState, Nodes};
 use crate::cores::{CoreRequest, Cores, Debts, GapClocks, Lag};
 use crate::meta::{Data, Leader, MetaStore};
 
-/// An answer that takes longer comes too late to be of use.
+/// A status that takes longer than this is too stale to be useful.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// While this node is behind it asks more often: others wait for it.
+/// Polling interval while this node is behind. It is short because other nodes wait for this one.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// While somebody takes much.
+/// Polling interval while any node is under heavy ingest.
 const BUSY_AGAIN: Duration = Duration::from_millis(200);
 
-/// What is on its way for so long is missing there, ns.
+/// A node is behind if a write to it has been pending for longer than this.
 const MOMENT_NS: u64 = 1_000_000_000;
 
-/// A node that was not heard for so long is not there.
+/// A node counts as absent if its last status is older than this.
 const ABSENT_NS: u64 = 3_000_000_000;
 
-/// What was heard says nothing any more so long after it was asked for: this node may have stood still since.
+/// The computed progress expires this long after polling began, because this process may have been paused.
 const VALID_NS: u64 = 4_000_000_000;
 
-/// A write is with all owners, or kept for them, so long after it was made: longer than a write may take.
+/// A write of this age has been replicated to, or hinted for, every owner. Longer than the write timeout.
 pub(super) const SETTLED_NS: u64 = 15_000_000_000;
 
-/// What a node says when it is asked.
+/// A node's replication progress, returned by the status RPC. All timestamps are HLC timestamps.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Word {
-    /// Another number with each start.
+    /// The timestamp at which the node started. It changes with every restart.
     pub run: u64,
-    /// Of its catalogue: a delete that it does not owe any more stands there, if it is not done.
+    /// The node's metadata index. An unfinished delete that is no longer in `pending` is recorded in the
+    /// metadata at this index.
     pub index: u64,
     pub clock: u64,
-    /// After a restart it may give versions from here on: no mark passes it.
+    /// The persisted HLC upper bound. No watermark may pass it, because the node may assign versions from
+    /// here after a restart.
     pub ceiling: u64,
-    /// What it was giving to others at lesser clocks is with them, or kept for them.
+    /// All writes below this timestamp that the node coordinated are replicated or hinted.
     pub settled: u64,
-    /// The same of what it took from others.
+    /// All writes below this timestamp that the node received from other coordinators are replicated or
+    /// hinted.
     pub others_settled: u64,
-    /// By node, the clock of the oldest thing that is to come to it from here.
+    /// For each peer, the timestamp of the oldest write or delete that this node has yet to deliver to it.
     pub owed: Vec<(NodeId, u64)>,
-    /// Nodes of which others said to this one that they owe them something for longer than a moment: who is cut off from those does not hear it.
+    /// Nodes that this node knows to be lagging. Relayed because a lagging node may be unable to reach the
+    /// peer that holds its hints.
     pub lacking: Vec<NodeId>,
-    /// What nodes get from other owners.
+    /// Missing writes that nodes must fetch from other replicas.
     pub gaps: GapClocks,
-    /// All of lesser clocks that comes to it by itself is there.
+    /// The node has received every write below this timestamp that peers push to it, directly or as hints.
     pub arrived: u64,
     pub is_busy: bool,
 }
@@ -87,12 +96,13 @@ coded_struct!(Word {
 });
 
 impl Word {
-    /// Since when something is to come to a node from here.
+    /// Returns the timestamp of the oldest write or delete that the reporting node has yet to deliver to
+    /// `node`.
     fn owes(&self, node: NodeId) -> Option<u64> {
         clock_of(&self.owed, node)
     }
 
-    /// Since when a node lacks something that this one knows of.
+    /// Returns the oldest timestamp that `node` is known to be missing, whether pending or in a gap.
     fn lacked_by(&self, node: NodeId) -> Option<u64> {
         self.owes(node).into_iter().chain(clock_of(&self.gaps.since, node)).min()
     }
@@ -102,12 +112,13 @@ fn clock_of(clocks: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
     clocks.iter().find(|(known, _)| *known == node).map(|(_, clock)| *clock)
 }
 
-/// This node's answer to [`Call::Debts`]; `None`: it cannot say yet.
+/// Returns this node's response to [`RpcMethod::ReplicationStatus`], or `None` if it is not available yet.
 pub async fn word(cores: &Cores) -> Option<Word> {
     word_and_woken(cores).await.map(|(word, _)| word)
 }
 
-/// With the dormant nodes of which writes have come: they may have been back, and ended again, before they were heard.
+/// Returns this node's status and the dormant nodes from which new writes have arrived. Such a node may have
+/// restarted and stopped again between two polls.
 async fn word_and_woken(cores: &Cores) -> Option<(Word, Vec<NodeId>)> {
     let mut all: Option<Debts> = None;
     for debts in together((0..cores.count()).map(|core| cores.debts(core)).collect()).await {
@@ -136,7 +147,8 @@ async fn word_and_woken(cores: &Cores) -> Option<(Word, Vec<NodeId>)> {
     Some((word, woken().map(|(node, _)| *node).collect()))
 }
 
-/// On core 0, as long as the node runs. `lack` notes what a node lacks.
+/// Polls all nodes and publishes the progress to every core. Runs on core 0 until shutdown. `record_gaps`
+/// records writes that a node is missing.
 pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack) {
     let (runtime, this) = (cores.runtime().clone(), NodeId(cores.node()));
     let mut watch = Watch {
@@ -168,7 +180,8 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack
             let data = cores.view().current();
             for (node, member) in watch.members.iter().filter(|(node, _)| data.node(**node).is_none()) {
                 if let Err(error) = inherit(&cores, &data, *node, member, &lack).await {
-                    tracing::error!(%node, %error, "what a removed node owed others may not reach them");
+                    tracing::error!(%node, %error, "failed to recover the pending writes of a removed node; some replicas may be \
+                         missing them");
                 }
             }
             if let Some((word, woken)) = word_and_woken(&cores).await {
@@ -186,14 +199,16 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack
                 match hand_on(&cores, node, since).await {
                     Ok(count) => {
                         if count > 0 {
-                            tracing::info!(%node, count, "writes that it was giving when it ended are kept for their other owners");
+                            tracing::info!(%node, count, "queued hints to re-replicate writes that were in flight when the node \
+                                 stopped");
                         }
                         watch.handed_on(node, count, clock, runtime.monotonic_ns(), is_there);
                     }
                     Err(_) if asked_ns < warn_again_ns => {}
                     Err(error) => {
                         warn_again_ns = asked_ns + SETTLED_NS;
-                        tracing::warn!(%node, %error, "what it was giving to others when it ended is not with them yet");
+                        tracing::warn!(%node, %error, "failed to re-replicate writes that were in flight when the node stopped; \
+                             will retry");
                     }
                 }
             }
@@ -204,14 +219,15 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack
         }
         match watch.is_behind {
             true => runtime.sleep(AGAIN).await,
-            // Whoever makes a file soon needs the marks of all.
+            // A node that is about to snapshot its cache needs an up-to-date watermark.
             false if watch.somebody_is_busy(runtime.monotonic_ns()) => runtime.sleep(BUSY_AGAIN).await,
             false => runtime.beat().await,
         }
     }
 }
 
-/// Keeps what came from a node since a clock for its other owners; how many batches.
+/// Queues the writes that `node` coordinated from timestamp `since` as hints for their other owners. Returns
+/// the number of batches.
 async fn hand_on(cores: &Cores, node: NodeId, since: u64) -> Result<u64> {
     together((0..cores.count()).map(|core| cores.hand_on(core, node, since)).collect())
         .await
@@ -219,7 +235,8 @@ async fn hand_on(cores: &Cores, node: NodeId, since: u64) -> Result<u64> {
         .sum()
 }
 
-/// A node was removed, and its hints with it: whom it owed something gets that from the other owners.
+/// Handles the removal of a node, whose hints are lost. Re-replicates its last writes and records a gap for
+/// each node that it still had writes for.
 async fn inherit(cores: &Cores, data: &Data, removed: NodeId, member: &Member, lack: &Lack) -> Result<()> {
     hand_on(cores, removed, member.settled).await?;
     let Some((word, _)) = &member.word else { return Ok(()) };
@@ -239,7 +256,7 @@ async fn inherit(cores: &Cores, data: &Data, removed: NodeId, member: &Member, l
 
 async fn tell_cores(cores: &Cores, lag: Lag) {
     let told = (0..cores.count()).map(|core| cores.ask(core, CoreRequest::Follow(lag.clone())));
-    // A core that is gone ends the process.
+    // Errors can be ignored, because the process exits if a core stops.
     let _ = together(told.collect()).await;
 }
 
@@ -249,51 +266,53 @@ fn silent(data: &Data, this: NodeId, nodes: &dyn Nodes, now_ns: u64) -> Vec<(Nod
     silences.map(|(node, silence)| (node, now_ns.saturating_sub(silence.as_nanos() as u64))).collect()
 }
 
-/// What was heard, and what follows from it.
+/// Derives the watermark and the lagging nodes from status reports. Performs no I/O.
 struct Watch {
     this: NodeId,
     begun: Begun,
     members: BTreeMap<NodeId, Member>,
     mark: u64,
-    /// Whether this node has what was kept for it before its start: it may still lack the last writes of one that ended.
+    /// True if this node has received the hints queued for it before startup. It may still be missing the
+    /// last writes of a coordinator that stopped.
     has_its_hints: bool,
-    /// Whether this node has had everything since its start.
+    /// True once this node has fully caught up after startup.
     has_caught_up: bool,
     is_cut_off: bool,
     is_behind: bool,
 }
 
-/// The start of this node.
+/// When this node started.
 struct Begun {
-    /// By versions.
+    /// The HLC timestamp at startup.
     clock: u64,
-    /// When its former run last wrote anything; 0: there was none.
+    /// The HLC timestamp of the previous incarnation's last write, or 0 if there is none.
     former: u64,
-    /// By the machine's clock.
+    /// The monotonic time at startup.
     ns: u64,
 }
 
-/// What is known of a node.
+/// The tracker's state for one node.
 #[derive(Clone)]
 struct Member {
-    /// The last word, and when it came.
+    /// The latest status and the monotonic time of its arrival.
     word: Option<(Word, u64)>,
-    /// The clock of the first one.
+    /// The HLC timestamp of the first status received.
     first: u64,
-    /// What it gave lesser clocks is with all owners, as far as it came here.
+    /// The node's writes below this timestamp that reached this node are replicated or hinted. Re-replication
+    /// starts here.
     settled: u64,
-    /// It is silent, and nothing has come of it since.
+    /// True if the node is unreachable and the last re-replication found no new writes from it.
     is_dormant: bool,
-    /// It has ended since it said so.
+    /// True if the node has restarted since it reported `replicated_until`.
     has_ended: bool,
-    /// When it is looked at again, while it is silent.
+    /// When to re-replicate the node's writes next, if it is unreachable.
     again_ns: u64,
-    /// When it came back, until it has what it missed.
+    /// When the node recovered. Cleared once it has caught up.
     returned_ns: Option<u64>,
 }
 
 impl Member {
-    /// Of its catalogue, as far as it has said.
+    /// Returns the node's last reported metadata index, or 0.
     fn index(&self) -> u64 {
         self.word.as_ref().map_or(0, |(word, _)| word.index)
     }
@@ -322,7 +341,7 @@ impl Watch {
         let mut member = self.members.get(&from).cloned().unwrap_or_else(|| self.unheard());
         member.has_ended |= match &member.word {
             Some((former, _)) => former.run != word.run,
-            // It may have ended while this node was away.
+            // The node may have restarted while this node was down.
             None => word.run > member.settled,
         };
         let was_away =
@@ -342,7 +361,8 @@ impl Watch {
         self.members.insert(from, member);
     }
 
-    /// Whose last writes are to be kept for their other owners, and from which clock on; this node's are those of its former run.
+    /// Returns the nodes whose last writes must be re-replicated, each with the timestamp to start from. For
+    /// this node, these are the writes of its previous incarnation.
     fn ended(&self, now_ns: u64, is_there: impl Fn(NodeId) -> bool) -> Vec<(NodeId, u64)> {
         let ended = self.members.iter().filter(|(node, member)| {
             let is_long_silent = !member.is_dormant && now_ns >= member.again_ns;
@@ -351,14 +371,15 @@ impl Watch {
         ended.map(|(node, member)| (*node, member.settled)).collect()
     }
 
-    /// `clock`: before it was looked for what came.
+    /// Records that `count` batches from `node` were re-replicated. `clock` must have been read before the
+    /// search for those batches began.
     fn handed_on(&mut self, node: NodeId, count: u64, clock: u64, now_ns: u64, is_there: bool) {
         let Some(member) = self.members.get_mut(&node) else { return };
         member.has_ended = false;
         member.again_ns = now_ns + SETTLED_NS;
         member.settled = match &member.word {
             Some((word, _)) if is_there => word.settled,
-            // Not heard does not mean that it sends nothing.
+            // An unreachable node may still be sending writes, so later ones must be checked again.
             _ => clock,
         };
         member.is_dormant = !is_there && count == 0;
@@ -379,7 +400,7 @@ impl Watch {
             }
         }
         let arrived = self.arrived(data).unwrap_or(0);
-        // Whoever lacks something may have to get it from this node, with its versions.
+        // A lagging node may have to fetch its missing writes from this node, with their versions.
         let lacked = self
             .words()
             .flat_map(|word| word.owed.iter().map(|(_, clock)| *clock).chain(word.gaps.versions_from));
@@ -405,7 +426,8 @@ impl Watch {
             behind.push(self.this);
         }
         for (node, member) in &mut self.members {
-            // Its first moments say nothing: what it missed may have come just before.
+            // A node that has just recovered may appear up to date only because its backlog was not reported
+            // yet.
             let is_new = member.returned_ns.is_some_and(|since| now_ns < since + ABSENT_NS);
             if !is_new && !behind.contains(node) {
                 member.returned_ns = None;
@@ -446,7 +468,7 @@ impl Watch {
         self.members.values().filter_map(|member| member.word.as_ref().map(|(word, _)| word))
     }
 
-    /// Of those that are there.
+    /// Returns the statuses that were received within `ABSENT_NS`.
     fn fresh_words(&self, now_ns: u64) -> impl Iterator<Item = &Word> {
         self.members.values().filter_map(move |member| member.fresh_word(now_ns))
     }
@@ -455,7 +477,7 @@ impl Watch {
         self.fresh_words(now_ns).any(|word| word.is_busy)
     }
 
-    /// Whether half of all nodes may go on without this one hearing of it.
+    /// Returns true if at least half of all nodes may be running but have sent no recent status.
     fn misses_most(&self, data: &Data, now_ns: u64, has_ended: impl Fn(NodeId) -> bool) -> bool {
         let is_heard = |node| self.members.get(&node).and_then(|member| member.fresh_word(now_ns)).is_some();
         let is_missed = |node: &NodeId| !is_heard(*node) && !has_ended(*node);
@@ -463,35 +485,38 @@ impl Watch {
         2 * others.filter(is_missed).count() >= data.nodes.len()
     }
 
-    /// Whether the catalogue is at least that of all who have spoken.
+    /// Returns true if the local metadata is at least as new as that of every node that has reported.
     fn knows_catalogue(&self, data: &Data) -> bool {
         self.words().all(|word| word.index <= data.index)
     }
 
-    /// Whether somebody has owed a node something for longer than a moment.
+    /// Returns true if any status shows `node` missing a write older than `LAG_THRESHOLD_NS`.
     fn lacks(&self, node: NodeId) -> bool {
         let is_long = |word: &Word| word.lacked_by(node).is_some_and(|since| since + MOMENT_NS < word.clock);
         self.words().any(is_long)
     }
 
-    /// The last words of the others, each with the clock of its first.
+    /// Returns each peer's latest status, with the HLC timestamp of its first one.
     fn words_of_others(&self) -> impl Iterator<Item = (u64, &Word)> {
         let others = self.members.iter().filter(|(node, _)| **node != self.this);
         others.filter_map(|(_, member)| Some((member.first, &member.word.as_ref()?.0)))
     }
 
-    /// Whether this node has what others owed it when they first spoke.
+    /// Returns true if this node has received everything that was pending for it when each peer first
+    /// reported.
     fn has_what_was_owed(&self) -> bool {
         self.words_of_others()
             .all(|(first, word)| word.lacked_by(self.this).is_none_or(|since| since >= first))
     }
 
-    /// Whether all have seen to what those left that ended before this node started.
+    /// Returns true if all peers have re-replicated the writes of coordinators that stopped before this node
+    /// started.
     fn all_have_handed_on(&self) -> bool {
         self.words_of_others().all(|(_, word)| word.others_settled >= self.begun.clock)
     }
 
-    /// All of lesser clocks is here that comes by itself. `None`: somebody may still send anything.
+    /// Returns the timestamp below which this node has received every write and delete that is pushed to it.
+    /// Returns `None` if a node has not reported yet or the local metadata is stale.
     fn arrived(&self, data: &Data) -> Option<u64> {
         if !self.knows_catalogue(data) {
             return None;

@@ -1,15 +1,18 @@
-//! Writes that were given up as hints, until their node has them from the other owners of their shards.
+//! Gap repair: a node whose hints were dropped fetches the missing writes from the shard's other replicas.
 //!
-//! 1. Before hints go it is noted which node lacks what: a shard, and between which clocks the writes were made.
-//! 2. The node is told as soon as it is there ([`Call::Gaps`]). It notes that itself.
-//! 3. It asks every other owner of the shard for all that was written between these clocks ([`fetch_newer`]). The greater versions win, so
-//!    nothing newer is replaced, and it does no harm to fetch too much, or twice. Meanwhile everybody keeps versions from there on.
-//! 4. Hints may be under way to the other owner, too. Then it is asked once more, when it says that it has them.
+//! 1. Before hints are dropped, a gap is recorded: the node, the shard, and the range of HLC timestamps.
+//! 2. The gap is reported to that node as soon as it is reachable ([`RpcMethod::ReportGaps`]), and the node
+//!    persists it.
+//! 3. The node fetches all writes in that range from every other owner ([`fetch_newer`]). Higher versions
+//!    win, so fetching too much or twice is harmless. Meanwhile, all nodes retain row versions from the start
+//!    of the gap.
+//! 4. The source may itself still be waiting for hints. In that case the node fetches again once the source
+//!    reports that it has received them.
 //!
-//! Where this node's disk takes neither hint nor note, another node notes it.
+//! If the local disk accepts neither the hint nor the gap, another node records the gap.
 //!
-//! One journal per core, of one record, in `hints/gaps/<number>/`; after a start with fewer cores another core takes it over. A few dozen
-//! bytes a shard and node, however much was given up.
+//! Each core has a single-record journal in `hints/gaps/<number>/`. After a restart with fewer cores, another
+//! core takes it over. A gap costs a few dozen bytes per shard and node, however many hints were dropped.
 //!
 //! [`fetch_newer`]: crate::cluster::shard_copy::fetch_newer
 
@@ -31,30 +34,32 @@ use super::queue::FOLDER;
 use crate::cores::GapClocks;
 use crate::meta::{Data, ShardInfo};
 
-/// Between two looks while anything is noted.
+/// Interval between repair rounds while any gap exists.
 const LOOKS: Duration = Duration::from_millis(250);
 
-/// What a node was told goes on being said of it for so long: others may have heard it last before it knew.
+/// How long this node's status still includes a gap after the affected node has acknowledged it. Peers may
+/// have last polled that node before it knew about the gap.
 const TOLD_NS: u64 = 2_500_000_000;
 
-/// After an attempt that broke off.
+/// Delay before a failed fetch is retried.
 const AGAIN_NS: u64 = 1_000_000_000;
 
-/// A gap that is still growing reaches so far ahead, ns: one note does for all writes that follow meanwhile.
+/// A growing gap extends this far into the future, so that one record covers all writes in that period.
 const AHEAD_NS: u64 = 1_000_000_000;
 
-/// Of a source that has nothing more to give.
+/// The progress value of a source from which everything has been fetched.
 const ALL: u64 = u64::MAX;
 
-/// The end of a new owner's gap while some node has not heard of it, and may go on writing without it.
+/// The end of a new owner's gap while some node does not know about that owner and may still omit it from
+/// writes.
 pub const OPEN: u64 = u64::MAX;
 
-/// Writes of a shard that a node lacks and nobody keeps for it.
+/// A range of writes to a shard that a node is missing and for which no hints exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
     pub shard: ShardId,
     pub group: ShardGroupId,
-    /// The least clock of their versions, and the greatest, or [`OPEN`].
+    /// The inclusive range of HLC timestamps. `until` may be [`OPEN_ENDED`].
     pub since: u64,
     pub until: u64,
 }
@@ -62,17 +67,18 @@ pub struct Gap {
 coded_struct!(Gap { shard, group, since, until });
 
 impl Gap {
-    /// Both together, and what lies between.
+    /// Returns the smallest gap that covers both.
     pub fn and(self, other: Self) -> Self {
         Self { since: self.since.min(other.since), until: self.until.max(other.until), ..self }
     }
 }
 
-/// A gap of this node.
+/// A gap in one of this node's replicas, with its repair progress.
 #[derive(Debug, Clone, PartialEq)]
 struct Own {
     gap: Gap,
-    /// Owners that have given what they had, and from which clock on they may have got more since; [`ALL`]: nothing more.
+    /// The owners fetched from so far, each with the timestamp at which the next fetch starts, or
+    /// [`EXHAUSTED`].
     given: Vec<(NodeId, u64)>,
 }
 
@@ -90,7 +96,7 @@ impl Own {
 
 #[derive(Debug, Default)]
 struct Noted {
-    /// Of other nodes, which do not know it yet.
+    /// Gaps that have not been reported to the affected node yet.
     others: BTreeMap<(NodeId, ShardId), Gap>,
     own: BTreeMap<ShardId, Own>,
 }
@@ -122,19 +128,19 @@ impl Coded for Noted {
     }
 }
 
-/// What one core has noted.
+/// The gaps that one core has recorded.
 pub struct Gaps<D: Disk> {
     disk: D,
     folder: String,
-    /// Made when there is something to note: who has no other nodes has no such folder.
+    /// Created with the first gap, so that a standalone node has no such directory.
     journal: OnceCell<Journal<D>>,
     saving: Gate,
     noted: RefCell<Noted>,
-    /// What nodes were told a moment ago, and until when it counts, ns.
+    /// Gaps that were just reported: the node, the start of the gap, and the monotonic expiry time in ns.
     told: RefCell<Vec<(NodeId, u64, u64)>>,
-    /// When owners are asked again that did not answer, ns.
+    /// The monotonic time, in ns, at which to retry each source whose fetch failed.
     again: RefCell<BTreeMap<(ShardId, NodeId), u64>>,
-    /// The last durable gaps of writes that could not be kept.
+    /// The latest durable gaps for writes that could not be stored as hints.
     unkept: RefCell<BTreeMap<(NodeId, ShardId), Gap>>,
     noting_unkept: Gate,
     changed: Signal,
@@ -142,13 +148,13 @@ pub struct Gaps<D: Disk> {
 }
 
 impl<D: Disk> Gaps<D> {
-    /// Reads what was noted under a core's number, and takes over what stands under those of cores that are no more.
+    /// Loads the gaps of core `number`, and takes over those of former cores for which `is_assigned` is true.
     pub async fn open(disk: &D, number: u64, is_own: impl Fn(u64) -> bool) -> Result<Self> {
         let all = format!("{FOLDER}/gaps");
         let entries = disk.list(&all).await?.into_iter().filter(|entry| entry.is_dir);
         let mut numbers: Vec<u64> = entries.filter_map(|entry| entry.name.parse().ok()).collect();
         numbers.retain(|number| is_own(*number));
-        // The core's own first.
+        // Load this core's journal first, because the others are merged into it.
         numbers.sort_by_key(|other| *other != number);
         let (mut noted, own_journal, mut former) = (Noted::default(), OnceCell::new(), Vec::new());
         for other in numbers {
@@ -188,9 +194,9 @@ impl<D: Disk> Gaps<D> {
         Ok(gaps)
     }
 
-    /// Makes durable what is noted now.
+    /// Persists the current set of gaps.
     async fn save(&self) -> Result<()> {
-        // It is seen to also if the disk takes nothing.
+        // Wake the repair task first, so that it runs even if the write fails.
         self.changed.raise();
         let _inside = self.saving.enter().await;
         let journal = match self.journal.get() {
@@ -204,13 +210,13 @@ impl<D: Disk> Gaps<D> {
         journal.rewrite(&[&bytes]).await
     }
 
-    /// A node lacks these writes, from now on for nobody to send. Durable when it answers.
+    /// Records that `node` is missing writes for which no hints exist. They are durable when this returns.
     pub async fn note(&self, node: NodeId, gaps: &[Gap]) -> Result<()> {
         gaps.iter().for_each(|gap| self.noted.borrow_mut().add(node, *gap));
         self.save().await
     }
 
-    /// This node lacks them, as another one has noted.
+    /// Durably records gaps in this node's own replicas.
     pub async fn note_own(&self, gaps: &[Gap]) -> Result<()> {
         gaps.iter().for_each(|gap| self.noted.borrow_mut().add_own(*gap));
         self.save().await
@@ -253,7 +259,7 @@ fn find(data: &Data, gap: Gap) -> Option<&ShardInfo> {
 }
 
 impl<D: Disk> HintQueues<D> {
-    /// See [`super::Hints::gaps`].
+    /// Summarizes this core's gaps for the replication status. See [`super::Hints::gaps`].
     pub(super) fn gap_clocks(&self) -> GapClocks {
         let (inner, mut clocks) = (&*self.0, GapClocks::default());
         let (noted, now_ns) = (inner.gaps.noted.borrow(), inner.around.runtime.monotonic_ns());
@@ -280,7 +286,7 @@ impl<D: Disk> HintQueues<D> {
         self.0.around.nodes.state(node) == NodeState::Silent
     }
 
-    /// Notes what a node lacks on this disk, or else on that of any other node.
+    /// Records gaps for `node` on the local disk or, if that fails, on any other node.
     pub(super) async fn note_anywhere(&self, node: NodeId, mut gaps: Vec<Gap>) {
         let inner = &*self.0;
         let _inside = inner.gaps.noting_unkept.enter().await;
@@ -297,7 +303,7 @@ impl<D: Disk> HintQueues<D> {
             is_durable =
                 is_durable || other != inner.around.nodes.this() && self.tell(other, node, &gaps).await;
         }
-        tracing::warn!(%node, is_durable, "writes are not kept for a node: it gets them from other owners");
+        tracing::warn!(%node, is_durable, "failed to store hints for a node; it will fetch the writes from other replicas");
         let mut unkept = inner.gaps.unkept.borrow_mut();
         unkept.retain(|_, gap| gap.until >= clock);
         if is_durable {
@@ -305,7 +311,8 @@ impl<D: Disk> HintQueues<D> {
         }
     }
 
-    /// Nobody knows what stood in damaged hints: their node asks for all that it may lack.
+    /// Records a gap over everything that `node` may be missing, because the contents of corrupt hints are
+    /// unknown.
     pub(super) async fn note_damaged(&self, node: NodeId) {
         let (data, until) = (self.0.around.view.current(), (self.0.around.clock)());
         let oldest = self.0.queues.borrow().values().filter_map(|queue| queue.oldest()).fold(until, u64::min);
@@ -315,7 +322,7 @@ impl<D: Disk> HintQueues<D> {
         self.note_anywhere(node, gaps.collect()).await;
     }
 
-    /// Whether another node has noted what `lacking` lacks.
+    /// Reports the gaps of `lagging` to `node`. Returns true if `node` has persisted them.
     async fn tell(&self, node: NodeId, lacking: NodeId, gaps: &[Gap]) -> bool {
         if self.is_away(node) {
             return false;
@@ -325,7 +332,7 @@ impl<D: Disk> HintQueues<D> {
         call.await.is_ok_and(|answer| answer == [0])
     }
 
-    /// Sees to it that nodes get what they lack, as long as the core runs.
+    /// Reports and repairs gaps until the core shuts down.
     pub(super) async fn fill_gaps(self) {
         let gaps = &self.0.gaps;
         loop {
@@ -337,7 +344,7 @@ impl<D: Disk> HintQueues<D> {
             if let Err(error) = seen
                 && !gaps.is_closed.get()
             {
-                tracing::warn!(%error, "what nodes lack cannot be noted");
+                tracing::warn!(%error, "failed to persist replication gaps; will retry");
             }
             self.0.around.runtime.sleep(LOOKS).await;
         }
@@ -350,12 +357,13 @@ impl<D: Disk> HintQueues<D> {
         }
         for (node, gaps) in by_node {
             let (data, this) = (inner.around.view.current(), inner.around.nodes.this());
-            // What the catalogue does not know yet waits for it.
+            // Defer gaps of shards that the local metadata does not include yet.
             let known = gaps.into_iter().filter(|gap| gap.shard.0 <= data.last_shard_id);
             let is_its = |gap: &Gap| find(&data, *gap).is_some_and(|shard| shard.is_on(node));
             let (its, others): (Vec<Gap>, Vec<Gap>) = known.partition(is_its);
             if !others.is_empty() {
-                // It has no part in them any more. The owners there are may have got them from it alone.
+                // The node no longer owns these shards. The current owners may have copied them from that
+                // node alone, so they inherit its gaps.
                 for gap in &others {
                     let owners = find(&data, *gap).into_iter().flat_map(|shard| &shard.owners);
                     owners.for_each(|owner| inner.gaps.noted.borrow_mut().add(owner.node, *gap));
@@ -377,7 +385,7 @@ impl<D: Disk> HintQueues<D> {
         Ok(())
     }
 
-    /// Unless there is more by now.
+    /// Removes reported gaps, except those that have grown since.
     async fn forget(&self, node: NodeId, told: &[Gap]) -> Result<()> {
         let gaps = &self.0.gaps;
         gaps.noted.borrow_mut().others.retain(|(known, _), gap| *known != node || !told.contains(gap));
@@ -398,7 +406,7 @@ impl<D: Disk> HintQueues<D> {
             if others.iter().all(|node| own.given_by(*node) == Some(ALL)) {
                 if shard.is_some() && others.is_empty() {
                     let shard = own.gap.shard;
-                    tracing::error!(%shard, "writes that were given up are lost: no other node has the shard");
+                    tracing::error!(%shard, "data loss: hints for this shard were dropped and it has no other replica");
                 }
                 gaps.noted.borrow_mut().own.retain(|_, known| *known != own);
                 gaps.again.borrow_mut().retain(|(shard, _), _| *shard != own.gap.shard);
@@ -419,7 +427,7 @@ impl<D: Disk> HintQueues<D> {
         Ok(())
     }
 
-    /// Asks another owner for what this node lacks, if it may have any that it did not give yet.
+    /// Fetches a gap's writes from `node`, if it may have any that were not fetched yet.
     async fn fill_from(&self, node: NodeId, asked: &Own) -> Result<()> {
         let (inner, gaps) = (&*self.0, &self.0.gaps);
         let (gap, given) = (asked.gap, asked.given_by(node));
@@ -440,7 +448,7 @@ impl<D: Disk> HintQueues<D> {
                 let next = if arrived > gap.until { ALL } else { arrived.max(since) };
                 {
                     let mut noted = gaps.noted.borrow_mut();
-                    // There may be more by now.
+                    // Discard this progress if the gap changed during the fetch.
                     let own = noted.own.get_mut(&gap.shard).filter(|own| own.gap == gap);
                     let Some(own) = own.filter(|own| own.given_by(node) == given) else { return Ok(()) };
                     own.given.retain(|(known, _)| *known != node);
@@ -451,7 +459,7 @@ impl<D: Disk> HintQueues<D> {
             Err(reason) => {
                 if gaps.again.borrow_mut().insert(asking, runtime.monotonic_ns() + AGAIN_NS).is_none() {
                     let shard = gap.shard;
-                    tracing::warn!(%shard, %node, reason, "what this node lacks is not here yet; it is asked for again");
+                    tracing::warn!(%shard, %node, reason, "failed to fetch missing writes from another replica; will retry");
                 }
                 Ok(())
             }

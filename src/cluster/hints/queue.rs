@@ -1,4 +1,4 @@
-//! One queue on disk: a journal that grows, and what is known of its segments without reading them.
+//! An on-disk hint queue: a growing journal, plus an in-memory summary of each segment.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -15,53 +15,54 @@ use tidemark_engine::{Error, Result};
 use super::gaps::Gap;
 use crate::cluster::watch::SETTLED_NS;
 
-/// Of all queues.
+/// The parent directory of all queues.
 pub const FOLDER: &str = "hints";
 
-/// Hints leave the last of a disk to the node's own writes, and to what makes room.
+/// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
 const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
 
 pub struct Queue<D: Disk> {
     pub node: NodeId,
     pub number: u64,
     pub folder: String,
-    /// No damage was found when it was opened.
+    /// True if no corruption was found when the queue was opened.
     pub was_whole: bool,
-    /// The records of a former run's last moments, and the clock at which these began.
+    /// The range of records written shortly before the last shutdown or crash, and the HLC timestamp at which
+    /// that period began.
     pub last_moments: Option<((u64, u64), u64)>,
     disk: D,
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
-    /// The oldest record that the node has not taken.
+    /// The sequence number of the oldest record that the target has not acknowledged.
     next: Cell<u64>,
-    /// What comes while a record is written goes together into the next one.
+    /// Group commit: appends that arrive during a write are combined into the next record.
     gathering: RefCell<Rc<Group>>,
     writing: Gate,
-    /// Raised with every record, and at the end.
+    /// Raised after each append and on close.
     pub filled: Signal,
     is_closed: Cell<bool>,
     pub counts: Counts,
 }
 
-/// Writes that become one record.
+/// Appends that are committed as one record.
 #[derive(Default)]
 struct Group {
     record: RefCell<Option<Record>>,
     written: OnceCell<Result<()>>,
 }
 
-/// Records that go together.
+/// A journal segment, which is the unit in which hints are removed.
 struct Segment {
-    /// Sequence of its first record.
+    /// The sequence number of the first record.
     first: u64,
     writes: Kept,
 }
 
-/// What is known of some writes.
+/// A summary of a set of hinted writes.
 #[derive(Default)]
 struct Kept {
     count: u64,
-    /// By shard: what its owner lacks without them.
+    /// The gap that each shard would have if these hints were dropped.
     gaps: BTreeMap<ShardId, Gap>,
 }
 
@@ -86,7 +87,7 @@ impl Kept {
         more.gaps.into_values().for_each(|gap| self.add_gap(gap));
     }
 
-    /// The least clock of their versions.
+    /// Returns the lowest HLC timestamp of the writes.
     fn oldest(&self) -> Option<u64> {
         self.gaps.values().map(|gap| gap.since).min()
     }
@@ -96,7 +97,7 @@ impl Kept {
     }
 }
 
-/// From the start on.
+/// Counters since startup.
 #[derive(Default)]
 pub struct Counts {
     pub kept: Cell<u64>,
@@ -113,12 +114,12 @@ pub fn add(to: &Cell<u64>, amount: u64) {
     to.set(to.get() + amount);
 }
 
-/// What a node lacks without these writes.
+/// Returns the gaps that a replica has if it does not receive these writes.
 pub fn gaps_of(entries: &[Entry<'_>]) -> Vec<Gap> {
     Kept::of(entries).gaps.into_values().collect()
 }
 
-/// Points of an entry, and the clock of its version.
+/// Returns an entry's point count and HLC timestamp.
 fn outline_of(entry: &Entry<'_>) -> (u64, u64) {
     match entry {
         Entry::Write { batch, .. } => outline(batch).map_or((0, 0), |(version, rows)| (rows, version)),
@@ -126,7 +127,7 @@ fn outline_of(entry: &Entry<'_>) -> (u64, u64) {
     }
 }
 
-/// Nodes and numbers of the queues there are.
+/// Returns the target node and number of every queue on disk.
 pub async fn found<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
     let mut found = Vec::new();
     for node in disk.list(FOLDER).await?.into_iter().filter(|entry| entry.is_dir) {
@@ -139,7 +140,7 @@ pub async fn found<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
 }
 
 impl<D: Disk> Queue<D> {
-    /// Reads what is left of it from the former start.
+    /// Opens the queue and recovers the hints that were left at the last shutdown.
     pub async fn open(disk: D, node: NodeId, number: u64) -> Result<Self> {
         let folder = format!("{FOLDER}/{node}/{number}");
         let mut replay = Replay::open(disk.clone(), &folder, OPTIONS).await?;
@@ -150,7 +151,12 @@ impl<D: Disk> Queue<D> {
         }
         let (journal, report) = replay.finish(0).await?;
         for damage in &report.damages {
-            tracing::error!(file = damage.file, offset = damage.offset, what = damage.what, "hints damaged");
+            tracing::error!(
+                file = damage.file,
+                offset = damage.offset,
+                reason = damage.what,
+                "hint queue is corrupt"
+            );
         }
         let next = segments.front().map_or(journal.next_sequence(), |oldest| oldest.first);
         let newest = segments.iter().map(|segment| segment.writes.newest()).max();
@@ -174,7 +180,7 @@ impl<D: Disk> Queue<D> {
         })
     }
 
-    /// Durable when it answers.
+    /// Appends a record, which is durable when this returns.
     pub async fn append(&self, record: Record) -> Result<()> {
         let group = Rc::clone(&self.gathering.borrow());
         match &mut *group.record.borrow_mut() {
@@ -189,7 +195,7 @@ impl<D: Disk> Queue<D> {
         let gathered = group.record.take();
         let written = match gathered {
             Some(record) => self.write(record).await,
-            // Whoever wrote it has given up half way.
+            // The task that was writing this group was canceled.
             None => Err(Error::Cancelled),
         };
         let _ = group.written.set(written.clone());
@@ -210,24 +216,24 @@ impl<D: Disk> Queue<D> {
         Ok(())
     }
 
-    /// The records that the node has not taken; `None`: it has all.
+    /// Returns the inclusive range of unacknowledged records, or `None` if there are none.
     pub fn unsent(&self) -> Option<(u64, u64)> {
         let (next, end) = (self.next.get(), self.journal.next_sequence());
         (next < end).then(|| (next, end - 1))
     }
 
-    /// Reads from the first of some records on, beside what is appended meanwhile.
+    /// Opens a reader for an inclusive range of records. Appends may continue concurrently.
     pub async fn read(&self, (first, last): (u64, u64)) -> Result<Replay<D>> {
         let mut replay = Replay::open(self.disk.clone(), &self.folder, OPTIONS).await?;
         replay.keep_only(first..=last);
         Ok(replay)
     }
 
-    /// The node has everything up to a record.
+    /// Marks all records up to and including `through` as delivered.
     pub async fn taken(&self, through: u64) -> Result<()> {
         self.next.set(self.next.get().max(through + 1));
         if self.unsent().is_none() {
-            // All room is given back.
+            // The queue is empty, so free all of its disk space.
             self.journal.rest().await?;
         }
         self.release().await
@@ -250,7 +256,8 @@ impl<D: Disk> Queue<D> {
         Ok(())
     }
 
-    /// The first sequence of the oldest segment, to which nothing is added any more, and what the node lacks without it.
+    /// Seals the oldest segment, and returns its first sequence number and the gaps that dropping it would
+    /// leave.
     pub async fn oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
         if self.segments.borrow().len() == 1 {
             self.journal.roll().await?;
@@ -259,7 +266,7 @@ impl<D: Disk> Queue<D> {
         Ok(segments.front().map(|oldest| (oldest.first, oldest.writes.gaps.values().copied().collect())))
     }
 
-    /// Gives up the segment with this first sequence, if it is the oldest.
+    /// Drops the oldest segment if it still starts at sequence number `first`.
     pub async fn drop_oldest(&self, first: u64, why: &str) -> Result<()> {
         let dropped = {
             let mut segments = self.segments.borrow_mut();
@@ -269,16 +276,21 @@ impl<D: Disk> Queue<D> {
             oldest.writes.count
         };
         add(&self.counts.dropped, dropped);
-        tracing::warn!(node = %self.node, writes = dropped, why, "hints are given up: the node gets these writes from other owners");
+        tracing::warn!(
+            node = %self.node,
+            writes = dropped,
+            reason = why,
+            "dropped hints; the node will fetch these writes from other replicas"
+        );
         self.release().await
     }
 
-    /// Whether the oldest segment has nothing that was made after this time.
+    /// Returns true if all writes in the oldest segment are older than `time_ns`.
     pub fn is_older_than(&self, time_ns: i64) -> bool {
         self.segments.borrow().front().is_some_and(|oldest| (oldest.writes.newest() as i64) < time_ns)
     }
 
-    /// The least clock of the writes that the node has not taken.
+    /// Returns the lowest HLC timestamp in the segments that are not fully delivered.
     pub fn oldest(&self) -> Option<u64> {
         self.segments.borrow().iter().filter_map(|segment| segment.writes.oldest()).min()
     }
@@ -314,7 +326,7 @@ impl<D: Disk> Queue<D> {
         self.journal.close().await
     }
 
-    /// Ends it for good.
+    /// Closes the queue and deletes its files.
     pub async fn remove(&self) -> Result<()> {
         self.close().await?;
         remove_journal(&self.disk, &self.folder).await?;

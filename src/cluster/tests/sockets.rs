@@ -1,4 +1,4 @@
-//! Two cores that speak over the loopback, each with an io_uring of its own.
+//! RPC tests over loopback sockets between two cores, each with its own io_uring.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -11,10 +11,10 @@ use crate::runtime::glommio::start_core;
 
 const IO_MEMORY_BYTES: usize = 4 << 20;
 const WRITES: usize = 200;
-/// The machine may be busy with other tests.
+/// Long, because the machine may be busy with other tests.
 const TIME: Duration = Duration::from_secs(60);
 
-/// Answers a scan without end, and everything else with what was asked.
+/// Responds to a scan with an endless stream, and echoes other requests.
 struct Endless;
 
 impl Service for Endless {
@@ -42,7 +42,8 @@ async fn serve(runtime: Runtime, socket: OwnedFd, stopped: flume::Receiver<()>) 
     .await;
 }
 
-/// Times of small writes beside scans that fill the other connection, and bytes of the scans.
+/// Sends small writes while scans saturate the bulk connection. Returns the sorted write latencies and the
+/// number of bytes scanned.
 async fn ask(runtime: Runtime, address: SocketAddr) -> (Vec<Duration>, usize) {
     let peers = Peers::start(greeter(runtime.clone(), 1), true);
     let nodes = vec![member(2, address)];
@@ -51,7 +52,7 @@ async fn ask(runtime: Runtime, address: SocketAddr) -> (Vec<Duration>, usize) {
     let begun = Instant::now();
     let answer = peers.call(NodeId(2), Call::Write, large.clone(), TIME).await;
     assert!(answer.is_ok_and(|answer| answer == large), "after {:?}", begun.elapsed());
-    println!("{} bytes there and back take {:?}", large.len(), begun.elapsed());
+    println!("round trip of {} bytes took {:?}", large.len(), begun.elapsed());
     let scanned = Rc::new(Cell::new(0));
     for _ in 0..4 {
         let (peers, scanned) = (peers.clone(), Rc::clone(&scanned));
@@ -86,7 +87,7 @@ fn writes_are_answered_beside_scans_that_fill_their_connection() {
     serving.join().unwrap();
     let [half, most] = [WRITES / 2, WRITES * 99 / 100].map(|at| took[at]);
     println!(
-        "writes take {half:?}, 99 of 100 less than {most:?}, beside {} MB of scans",
+        "write latency: p50 {half:?}, p99 {most:?}, with {} MB of concurrent scans",
         scanned / 1_000_000
     );
     assert!(scanned > 1_000_000, "{scanned} bytes of scans");

@@ -1,4 +1,4 @@
-//! What follows from the words of three nodes.
+//! Tests of the watermark tracker with status reports from three nodes.
 
 use super::*;
 use crate::meta::NodeInfo;
@@ -17,7 +17,8 @@ fn data(index: u64) -> Data {
     Data { index, nodes: (1..=3).map(node).collect(), ..Data::default() }
 }
 
-/// What a node says at a second, and to whom it owes something since when.
+/// Builds a status at second `at`. `pending` lists each target node and the second of its oldest pending
+/// write.
 fn word(at: u64, owed: &[(u64, u64)]) -> Word {
     let owed = owed.iter().map(|(node, since)| (NodeId(*node), since * SECOND)).collect();
     let clock = at * SECOND;
@@ -39,7 +40,7 @@ fn word(at: u64, owed: &[(u64, u64)]) -> Word {
 struct Case(Watch);
 
 impl Case {
-    /// Node 1 has started at second 100 of all clocks; its former run ended at second 90.
+    /// Creates the tracker of node 1, which started at second 100 on all clocks and last wrote at second 90.
     fn new() -> Self {
         let begun = Begun { clock: 100 * SECOND, former: 90 * SECOND, ns: 100 * SECOND };
         let (this, members) = (NodeId(1), BTreeMap::new());
@@ -59,7 +60,7 @@ impl Case {
         words.iter().for_each(|(from, owed)| self.0.heard(NodeId(*from), word(at, owed), at * SECOND));
     }
 
-    /// The mark in seconds, and who is behind.
+    /// Returns the watermark in seconds and the nodes that are behind.
     fn at(&mut self, at: u64, gone: &[u64]) -> (u64, Vec<u64>) {
         let lag = self.0.lag(&data(5), at * SECOND, |node| !gone.contains(&node.0));
         (lag.mark / SECOND, lag.behind.into_iter().map(|node| node.0).collect())
@@ -75,15 +76,15 @@ impl Case {
 fn a_node_that_starts_is_behind_until_all_have_said_that_it_lacks_nothing() {
     let mut case = Case::new();
     case.hear(101, &[(1, &[]), (2, &[(1, 99)])]);
-    assert_eq!(case.at(101, &[]), (0, vec![1]), "the third has said nothing");
+    assert_eq!(case.at(101, &[]), (0, vec![1]), "node 3 has not reported");
     case.hear(102, &[(1, &[]), (2, &[(1, 99)]), (3, &[])]);
-    assert_eq!(case.at(102, &[]), (99, vec![1]), "the second keeps something for it");
+    assert_eq!(case.at(102, &[]), (99, vec![1]), "node 2 has hints for this node");
     case.hear(103, &[(1, &[]), (2, &[(1, 103)]), (3, &[])]);
-    assert_eq!(case.at(103, &[]), (103, vec![]), "what comes now is no delay");
+    assert_eq!(case.at(103, &[]), (103, vec![]), "a write that was just sent is not lag");
     let mut without_third = Case::new();
     without_third.hear(101, &[(1, &[]), (2, &[])]);
-    assert_eq!(without_third.at(101, &[3]).1, [1], "it may answer soon");
-    assert_eq!(without_third.at(104, &[3]), (0, vec![]), "it is not there, and may keep something");
+    assert_eq!(without_third.at(101, &[3]).1, [1], "node 3 may still respond");
+    assert_eq!(without_third.at(104, &[3]), (0, vec![]), "node 3 is down and may hold hints");
 }
 
 #[test]
@@ -101,10 +102,10 @@ fn a_node_that_has_its_hints_lacks_less_than_one_that_waits_for_them() {
 fn whoever_lacks_something_for_longer_than_a_moment_is_behind() {
     let mut case = Case::new();
     case.hear(110, &[(1, &[]), (2, &[(3, 109)]), (3, &[])]);
-    assert_eq!(case.at(110, &[]), (109, vec![]), "this node may have to give it");
+    assert_eq!(case.at(110, &[]), (109, vec![]), "this node may have to supply the write");
     case.hear(112, &[(1, &[]), (2, &[(3, 109), (1, 108)]), (3, &[])]);
-    assert_eq!(case.at(112, &[]), (109, vec![3, 1]), "a mark never goes back");
-    // Who cannot reach the second hears it from the third.
+    assert_eq!(case.at(112, &[]), (109, vec![3, 1]), "the watermark never decreases");
+    // A node that cannot reach node 2 learns from node 3 that it is lagging.
     let mut cut_off = Case::new();
     cut_off.hear(110, &[(1, &[]), (2, &[]), (3, &[])]);
     cut_off.0.heard(NodeId(3), Word { lacking: vec![NodeId(1)], ..word(112, &[]) }, 112 * SECOND);
@@ -150,9 +151,9 @@ fn a_node_is_cut_off_when_most_others_may_run_and_are_not_heard() {
     case.hear(115, &[(1, &[]), (2, &[])]);
     let at =
         |second, ended: &[u64]| case.0.misses_most(&data(5), second * SECOND, |node| ended.contains(&node.0));
-    assert!(!at(116, &[]), "the second hears for both");
+    assert!(!at(116, &[]), "nodes 1 and 2 form a majority");
     assert!(at(119, &[]));
-    assert!(!at(119, &[2, 3]), "nobody else takes writes");
+    assert!(!at(119, &[2, 3]), "no other node accepts writes");
 }
 
 #[test]
@@ -169,20 +170,20 @@ fn what_a_node_was_giving_when_it_ended_is_handed_on_once() {
     let mut case = Case::new();
     case.hear(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.at(110, &[]);
-    assert_eq!(case.ended(112, &[3]), [], "it may be back in a moment");
+    assert_eq!(case.ended(112, &[3]), [], "node 3 may recover shortly");
     assert_eq!(case.ended(113, &[3]), [(3, 110)]);
     case.0.handed_on(NodeId(3), 2, 113 * SECOND, 113 * SECOND, false);
     assert_eq!(case.ended(120, &[3]), []);
-    assert_eq!(case.ended(128, &[3]), [(3, 113)], "something came since");
+    assert_eq!(case.ended(128, &[3]), [(3, 113)], "the previous pass found writes");
     case.0.handed_on(NodeId(3), 0, 128 * SECOND, 128 * SECOND, false);
     assert_eq!(case.ended(200, &[3]), []);
-    // The second comes back as another run before anybody has missed it.
+    // Node 2 restarts before it is detected as down.
     case.0.heard(NodeId(2), Word { run: 201 * SECOND, ..word(202, &[]) }, 202 * SECOND);
     assert_eq!(case.ended(202, &[3]), [(2, 110)]);
     assert_eq!(
         case.0.lag(&data(5), 202 * SECOND, |_| true).settled,
         110 * SECOND,
-        "others must not forget yet"
+        "peers must still retain versions"
     );
     case.0.handed_on(NodeId(2), 1, 202 * SECOND, 202 * SECOND, true);
     assert_eq!(case.ended(203, &[3]), []);
@@ -195,7 +196,7 @@ fn a_node_that_comes_back_hands_on_what_it_and_others_that_ended_meanwhile_were_
     case.0.heard(NodeId(1), Word { run: 100 * SECOND, ..word(101, &[]) }, 101 * SECOND);
     case.0.heard(NodeId(2), Word { run: 95 * SECOND, ..word(101, &[]) }, 101 * SECOND);
     case.hear(101, &[(3, &[])]);
-    assert_eq!(case.ended(101, &[]), [(1, 75), (2, 75)], "the third was there all the time");
+    assert_eq!(case.ended(101, &[]), [(1, 75), (2, 75)], "node 3 never restarted");
     case.0.handed_on(NodeId(1), 5, 101 * SECOND, 101 * SECOND, true);
     assert_eq!(case.ended(101, &[]), [(2, 75)]);
 }
