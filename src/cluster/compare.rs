@@ -139,7 +139,12 @@ impl Comparison {
                 "replicas of a shard differ; repairing them"
             );
             if let Err(reason) = self.put_together(cores, nodes, *owner).await {
-                tracing::warn!(shard, node = %owner, reason, "failed to repair a divergent replica; will retry");
+                tracing::warn!(
+                    shard,
+                    node = %owner,
+                    reason,
+                    "failed to repair a divergent replica; will retry"
+                );
                 return Looked::Open;
             }
         }

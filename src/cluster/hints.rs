@@ -1,18 +1,21 @@
-//! Hinted handoff: writes that an owner did not take, kept until it does.
+//! Hinted handoff: stores writes that a replica did not accept, and replays them until it does.
 //!
-//! One queue per core and node, a journal of WAL entries in `hints/<node>/<number>/`. The number is the core's that began it;
-//! after a start with fewer cores another core sends it and removes it.
+//! Each core has one queue per target node, a journal of WAL entries in `hints/<node>/<number>/`. The number
+//! is that of the core that created it. After a restart with fewer cores, another core drains and removes it.
 //!
-//! 1. [`Hints::keep`] appends: durable when it answers.
-//! 2. A task per queue waits until the node gives a sign of life, then sends from the oldest record on, in calls of
-//!    `batch-size`. New writes go to the node directly meanwhile: versions decide, not the order.
-//! 3. What the node refuses goes to the end of the queue, so that one shard's trouble holds nobody else's writes up. Only
-//!    where all is refused does the queue wait, longer each time.
-//! 4. Entries of shards that the node has no part in any more go to the present owners; those of shards that are gone go.
-//! 5. Beyond `max-size` and `max-age` the oldest segment goes and is counted. What its node lacks then is noted, and it gets that from
-//!    the other owners ([`gaps`]). So it is with what the disk does not take, and with queues that are damaged.
-//! 6. A call that is too large for the node is [split](super::split). A row that can never fit is
-//!    dropped as in 5.
+//! 1. [`Hints::enqueue`] durably appends a hint.
+//! 2. One task per queue waits until the target is reachable, then replays from the oldest record, in RPCs of
+//!    `batch-size` bytes. New writes go directly to the target meanwhile, because versions resolve conflicts
+//!    regardless of arrival order.
+//! 3. Rejected hints move to the end of the queue, so that one failing shard does not block the others.
+//!    Replay backs off only if the target rejects everything.
+//! 4. Hints for shards that the target no longer owns go to the current owners. Hints for dropped shards are
+//!    discarded.
+//! 5. Beyond `max-size` or `max-age`, the oldest segment is dropped and counted. The missing writes are
+//!    recorded as [`gaps`], which the target fetches from other replicas. Gaps also cover corrupt queues and
+//!    hints that could not be written.
+//! 6. An RPC that is too large for the target is [split](super::split). A row that can never fit is dropped
+//!    as in step 5.
 
 pub mod gaps;
 mod queue;
@@ -43,55 +46,56 @@ use crate::runtime::{LocalFuture, Priority, Runtime};
 use gaps::{Gap, Gaps};
 use queue::Queue;
 
-/// Bytes on their way into queues, after which writers wait.
+/// Writers wait while this many bytes are being appended to queues.
 const PENDING_BYTES_MAX: u64 = 32 << 20;
 
-/// Keeps writes for owners that could not take them.
+/// Stores writes for replicas that could not accept them.
 pub trait Hints {
-    /// Durable when it answers.
+    /// Queues writes for `node`. They are durable when the future completes.
     fn keep(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>>;
 
-    /// A node lacks these writes, and they could not be kept: it gets them from the other owners.
+    /// Records gaps for writes that could not be queued, so that `node` fetches them from other replicas.
     fn note_unkept(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()>;
 
-    /// Answers when what is on its way into the queues is little enough for more. Whoever writes waits for it first: a disk
-    /// that is slower than the clients must slow them down, not lose what others lack.
+    /// Waits until pending appends are below their limits. Writers call this first, so that a slow disk
+    /// causes backpressure and not lost hints.
     fn room(&self) -> LocalFuture<()>;
 
-    /// By node, the least clock of the writes that are kept for it. `None`: those of a former start are still being read.
+    /// Returns the lowest HLC timestamp of each queue, with its target node. Returns `None` while queues are
+    /// still being recovered.
     fn oldest(&self) -> Option<Vec<(NodeId, u64)>>;
 
-    /// What nodes lack, as far as it is known here and not kept for them.
+    /// Summarizes the missing writes that this core knows of and has no hints for.
     fn gaps(&self) -> GapClocks;
 
-    /// Under the names of the clustered ancestors.
+    /// Returns statistics, named as in clustered InfluxDB.
     fn statistics(&self) -> Vec<TaggedStats>;
 }
 
-/// `[hinted-handoff]` of the configuration, one core's part of it.
+/// One core's share of the `[hinted-handoff]` settings.
 #[derive(Debug, Clone, Copy)]
 pub struct HintLimits {
-    /// Of all queues of the core.
+    /// Maximum total size of the core's queues.
     pub bytes_max: u64,
     pub age_max: Duration,
-    /// Bytes sent in a second; 0: as fast as they are taken.
+    /// Replay rate limit in bytes per second, or 0 for no limit.
     pub rate_bytes: u64,
     pub retry: Duration,
     pub retry_max: Duration,
-    /// Nodes that are sent to at a time.
+    /// Maximum number of queues that are replayed concurrently.
     pub sending_max: usize,
-    /// Bytes sent in one call, unless one entry is larger.
+    /// Target size of a replay RPC. Records are added until it is reached.
     pub call_bytes: u64,
-    /// Writes that may be on their way into queues.
+    /// Maximum number of pending appends.
     pub pending_max: usize,
-    /// Between two looks for what is too old.
+    /// Interval between checks for expired hints.
     pub purge: Duration,
-    /// How long a node may take to answer.
+    /// Timeout for RPCs to the target.
     pub write_timeout: Duration,
 }
 
 impl HintLimits {
-    /// The part of one core of `cores`.
+    /// Divides the configured limits among `cores` cores.
     pub fn of(config: &HintedHandoff, write_timeout: Duration, cores: usize) -> Self {
         let part = |whole: u64| whole.div_ceil(cores as u64);
         Self {
@@ -109,29 +113,30 @@ impl HintLimits {
     }
 }
 
-/// What the queues of a core need around them.
+/// The dependencies of a core's hint queues.
 pub struct Surroundings {
     pub runtime: Runtime,
     pub view: View,
     pub nodes: Rc<dyn Nodes>,
-    /// The number of this core, and how many there are.
+    /// This core's index and the number of cores.
     pub core: (usize, usize),
-    /// Answers [`Call::Write`](super::Call::Write) on this node: its own cores may refuse a write, too.
+    /// Handles [`RpcMethod::Write`](super::RpcMethod::Write) locally. A node can have hints for itself,
+    /// because its own cores may reject a write.
     pub own: Own,
     /// See [`fetch_newer`].
     pub fetch: Fetch,
-    /// Up to which clock a node has all that comes to it by itself, as it was last heard.
+    /// Returns the timestamp below which a node last reported having received all writes pushed to it.
     pub arrived: Rc<dyn Fn(NodeId) -> u64>,
-    /// That of versions, now.
+    /// Returns the current HLC timestamp.
     pub clock: Rc<dyn Fn() -> u64>,
-    /// The index of the catalogue that every node knows, also those that are away.
+    /// Returns the metadata index that every node has applied, including unreachable ones.
     pub common_index: Rc<dyn Fn() -> u64>,
 }
 
-/// See [`Surroundings::fetch`].
+/// See [`HintContext::fetch`].
 pub type Fetch = Rc<dyn Fn(ShardRef, NodeId, (u64, u64)) -> LocalFuture<std::result::Result<u64, String>>>;
 
-/// See [`Surroundings::own`].
+/// See [`HintContext::write_locally`].
 pub type Own = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
 
 impl Surroundings {
@@ -172,13 +177,13 @@ struct Inner<D: Disk> {
     limits: HintLimits,
     queues: RefCell<BTreeMap<(NodeId, u64), Rc<Queue<D>>>>,
     opening: Gate,
-    /// Queues of former starts that are not read yet.
+    /// The number of queues found at startup that are not recovered yet.
     unread: Cell<usize>,
-    /// Raised when all are.
+    /// Raised when all queues are recovered.
     read: Signal,
-    /// On their way into queues: how many writes, and their bytes.
+    /// The number and total bytes of pending appends.
     pending: Cell<(usize, u64)>,
-    /// Raised when one of them has come to its end.
+    /// Raised when a pending append finishes.
     written: Signal,
     sending: Cell<usize>,
     gaps: Gaps<D>,
@@ -192,8 +197,8 @@ impl<D: Disk> Clone for HintQueues<D> {
 }
 
 impl<D: Disk> HintQueues<D> {
-    /// Begins to read and send what a former life of this core left, and of cores that are no more. Nobody waits for it:
-    /// there may be much.
+    /// Starts recovering and replaying the existing queues of this core and of cores that no longer exist.
+    /// Recovery runs in the background, because the queues may be large.
     pub async fn open(disk: D, around: Surroundings, limits: HintLimits) -> Result<Self> {
         let (core, cores) = around.core;
         let gaps = Gaps::open(&disk, core as u64, |number| number % cores as u64 == core as u64).await?;
@@ -219,7 +224,12 @@ impl<D: Disk> HintQueues<D> {
         queues.0.around.runtime.spawn(Priority::Background, async move {
             for (node, number) in left {
                 let was_whole = reading.take_over(node, number).await.unwrap_or_else(|error| {
-                    tracing::error!(%node, number, %error, "hints of a former start cannot be read");
+                    tracing::error!(
+                        %node,
+                        number,
+                        %error,
+                        "failed to recover a hint queue; the node will fetch its writes from other replicas"
+                    );
                     false
                 });
                 if !was_whole {
@@ -232,8 +242,8 @@ impl<D: Disk> HintQueues<D> {
         Ok(queues)
     }
 
-    /// Opens a queue of a former run; whether it is whole. That run may have ended when a write was nowhere but here: so the last
-    /// ones are kept for all other owners, too.
+    /// Recovers a queue and returns true if it was intact. The process may have stopped while a write existed
+    /// only in this queue, so the newest hints are also queued for all other owners.
     async fn take_over(&self, node: NodeId, number: u64) -> Result<bool> {
         let queue = self.queue(node, number).await?;
         let Some(((first, last), since)) = queue.last_moments else { return Ok(queue.was_whole) };
@@ -258,12 +268,12 @@ impl<D: Disk> HintQueues<D> {
         Ok(queue.was_whole)
     }
 
-    /// Whether this core looks after the queues of a number.
+    /// Returns true if this core is responsible for queues with this number.
     fn is_own(&self, number: u64) -> bool {
         number % self.0.around.core.1 as u64 == self.0.around.core.0 as u64
     }
 
-    /// The queue, opened or made.
+    /// Returns a queue, opening or creating it if necessary.
     async fn queue(&self, node: NodeId, number: u64) -> Result<Rc<Queue<D>>> {
         let inner = &*self.0;
         let _inside = inner.opening.enter().await;
@@ -285,7 +295,7 @@ impl<D: Disk> HintQueues<D> {
         self.drop_what_is_too_much().await
     }
 
-    /// Gives up the oldest segments of the largest queue until all of them fit.
+    /// Drops the oldest segment of the largest queue until the total size is within the limit.
     async fn drop_what_is_too_much(&self) -> Result<()> {
         loop {
             let queues: Vec<_> = self.0.queues.borrow().values().cloned().collect();
@@ -293,11 +303,11 @@ impl<D: Disk> HintQueues<D> {
                 return Ok(());
             }
             let Some(largest) = queues.iter().max_by_key(|queue| queue.bytes()) else { return Ok(()) };
-            self.give_up(largest, "there are too many").await?;
+            self.give_up(largest, "max-size exceeded").await?;
         }
     }
 
-    /// Gives up the oldest segment of a queue, when it is durable what its node lacks then.
+    /// Drops a queue's oldest segment after durably recording the resulting gaps.
     async fn give_up(&self, queue: &Queue<D>, why: &str) -> Result<()> {
         let _inside = self.0.giving_up.enter().await;
         let Some((first, gaps)) = queue.oldest_segment().await? else { return Ok(()) };
@@ -305,7 +315,7 @@ impl<D: Disk> HintQueues<D> {
         queue.drop_oldest(first, why).await
     }
 
-    /// Makes durable what a node lacks, and sees to it that it comes.
+    /// Returns a callback that durably records gaps and thereby schedules their repair.
     pub fn noting(&self) -> Lack {
         let queues = self.clone();
         Rc::new(move |node, gaps| {
@@ -328,7 +338,7 @@ impl<D: Disk> HintQueues<D> {
     }
 }
 
-/// A write on its way into a queue.
+/// Counts an append as pending until dropped.
 struct Pending<'a, D: Disk> {
     of: &'a Inner<D>,
     bytes: u64,
@@ -413,5 +423,5 @@ impl<D: Disk> Hints for HintQueues<D> {
     }
 }
 
-/// The statistic of one node's queues.
+/// The name of the per-queue statistic.
 pub const PROCESSOR: &str = "hh_processor";

@@ -1,11 +1,11 @@
-//! The other nodes, as the floors above see them: who is there, what may be asked of them, and what they may ask here.
+//! Communication between nodes, and the replication protocols built on it.
 //!
-//! [`Nodes`] is a core's way to them, [`Service`] what a core does when one of them asks. A call carries a number and bytes;
-//! what the bytes mean is said where they are drawn. The answer's bytes hold the outcome, errors included; a [`CallError`]
-//! says that there is no answer.
+//! [`Nodes`] is a core's interface for sending RPCs, and [`Service`] handles inbound ones. An RPC consists of
+//! a method and a body, whose encoding is specified in the module that handles the method. Application errors
+//! are part of the response. An [`RpcError`] means that there was no response.
 //!
-//! [`Peers`] is how a core asks, [`Server`] how it is asked, both over `net`'s `rpc`; [`Access`] says who may. Every core has its
-//! own connections. Nothing here knows what a call means.
+//! [`Peers`] is the client and [`Server`] the server. Both build on `tidemark_net::rpc`, authenticate with
+//! [`RpcAuth`], and treat bodies as opaque. Each core has its own connections.
 
 mod access;
 pub mod call;
@@ -43,25 +43,27 @@ pub use server::Server;
 use crate::meta::Data;
 use crate::runtime::LocalFuture;
 
-/// One core's way to the other nodes.
+/// One core's RPC client for the other nodes.
 pub trait Nodes: 'static {
-    /// The id of this node.
+    /// Returns this node's ID.
     fn this(&self) -> NodeId;
 
     fn state(&self, node: NodeId) -> NodeState;
 
-    /// How long nothing was heard of a node. Who does not measure it takes silence for lasting.
+    /// Returns how long a node has been unreachable, or zero if it is reachable. The default implementation
+    /// treats every outage as indefinitely long.
     fn silence(&self, node: NodeId) -> Duration {
         if self.state(node) == NodeState::Silent { Duration::MAX } else { Duration::ZERO }
     }
 
-    /// Whether the process of a node has ended: its machine says that nobody listens there. Whoever is merely not heard may work on.
+    /// Returns true if the node's process is known to have stopped, because its host refuses connections. A
+    /// node that is merely unreachable may still be running.
     fn has_ended(&self, _: NodeId) -> bool {
         false
     }
 
-    /// Asks a node and waits for the whole answer, `time` at most. Dropping the future ends a question on the other side;
-    /// what changes anything runs to its end there.
+    /// Sends an RPC and waits up to `timeout` for the complete response. Dropping the future cancels a
+    /// read-only RPC on the peer. Other RPCs run to completion.
     fn call(
         &self,
         node: NodeId,
@@ -70,8 +72,8 @@ pub trait Nodes: 'static {
         time: Duration,
     ) -> LocalFuture<Result<Vec<u8>, CallError>>;
 
-    /// As [`call`](Self::call), of whoever is at an address: how a node that joins, and is `NodeId(0)` until then, finds the first
-    /// of the others.
+    /// Sends an RPC to an address instead of a node ID. A joining node, which is `NodeId(0)` until it has
+    /// joined, uses this to contact its first peer.
     fn call_at(
         &self,
         address: String,
@@ -80,11 +82,11 @@ pub trait Nodes: 'static {
         time: Duration,
     ) -> LocalFuture<Result<Vec<u8>, CallError>>;
 
-    /// Which node of which cluster this is, and where the others are. Said before the first call, and again whenever the catalogue
-    /// changes; on the core that keeps it already before the cores serve.
+    /// Sets this node's identity and the peers' addresses. Must be called before the first RPC and after
+    /// every metadata change. On the meta store's core, it is called before the cores start serving.
     fn follow(&self, this: NodeId, catalogue: &Data);
 
-    /// As [`call`](Self::call), with an answer that comes in pieces, as fast as they are taken. `time` holds for each piece.
+    /// Sends an RPC with a streamed, flow-controlled response. `timeout` applies to each chunk.
     fn stream(
         &self,
         node: NodeId,
@@ -94,48 +96,50 @@ pub trait Nodes: 'static {
     ) -> LocalFuture<Result<Box<dyn Pieces>, CallError>>;
 }
 
-/// An answer on its way. Dropping it ends the work on the other node.
+/// A streamed response. Dropping it cancels the work on the peer.
 pub trait Pieces {
-    /// `None`: that was all.
+    /// Returns the next chunk, or `None` at the end of the response.
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, CallError>> + '_>>;
 }
 
-/// What a core does when another node asks.
+/// Handles inbound RPCs on one core.
 pub trait Service: 'static {
-    /// Ends when the last piece was given. Dropped when the asker is gone, if the call is a question.
+    /// Handles one RPC, and completes after sending the last chunk. For a read-only method, the future is
+    /// dropped if the caller cancels.
     fn serve(&self, from: NodeId, call: Call, body: Vec<u8>, answer: Box<dyn Answer>) -> LocalFuture<()>;
 }
 
-/// Where the pieces of an answer go.
+/// Sends the response to an RPC.
 pub trait Answer {
-    /// Waits for room. An error: nobody wants the rest. An empty piece is none.
+    /// Sends a chunk, waiting for flow control credit. Fails if the caller has canceled. An empty chunk is
+    /// ignored.
     fn send(&mut self, piece: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), CallError>> + '_>>;
 
-    /// Says instead of an answer that the call, or this form of it, is not known here.
+    /// Responds that this node does not support the method or cannot decode the request.
     fn unsupported(&mut self);
 }
 
-/// What is known of a node.
+/// A peer's health, as observed by this core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeState {
-    /// It answers, or was never asked; how long an answer takes, smoothed, ns.
+    /// The node responds, or has not been contacted yet. `reply_ns` is its smoothed response time.
     Up { reply_ns: u64 },
-    /// Later than usual: whoever can do without it goes on.
+    /// A response is overdue. Callers that do not need this node proceed without it.
     Late,
-    /// Nothing was heard for seconds, or it cannot be reached.
+    /// The node has not responded for seconds, or connecting to it failed.
     Silent,
 }
 
-/// Why there is no answer.
+/// The reason why an RPC has no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallError {
-    /// It was never sent: another node may be asked, nothing has happened.
+    /// The request was not sent and had no effect. It is safe to try another node.
     NotSent(String),
-    /// It was sent, and no answer came: it may have been done.
+    /// The request was sent but no response arrived. It may have taken effect.
     Unknown(String),
-    /// The node does not know the call: it is of an older or newer release.
+    /// The node does not support the request, probably because it runs a different release.
     Unsupported,
-    /// The request exceeds the node's request pool. Nothing has happened, and a retry cannot succeed.
+    /// The request exceeds the node's request pool. It had no effect, and a retry cannot succeed.
     TooLarge,
 }
 
@@ -144,7 +148,9 @@ impl std::fmt::Display for CallError {
         match self {
             Self::NotSent(why) | Self::Unknown(why) => f.write_str(why),
             Self::TooLarge => f.write_str("the request exceeds the node's request pool"),
-            Self::Unsupported => f.write_str("the node does not know this call; is its release another one?"),
+            Self::Unsupported => {
+                f.write_str("the node does not support this RPC; it may run a different release")
+            }
         }
     }
 }

@@ -245,7 +245,8 @@ impl Link {
     async fn live(self: Rc<Self>) {
         let Some(address) = self.address() else {
             self.is_dialling.set(false);
-            return self.set(State::Failing(format!("the cluster metadata has no address for node {}", self.node)));
+            return self
+                .set(State::Failing(format!("the cluster metadata has no address for node {}", self.node)));
         };
         let dialled = self.greeter.dial(&address, self.lane, self.node).await;
         self.is_dialling.set(false);

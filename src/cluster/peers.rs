@@ -1,4 +1,4 @@
-//! All other nodes as one core sees them: what [`Nodes`] is made of.
+//! The production implementation of [`Nodes`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,20 +16,21 @@ use super::{Call, CallError, NodeState, Nodes, Pieces};
 use crate::meta::Data;
 use crate::runtime::{LocalFuture, Priority, Runtime};
 
-/// One per core; cheap to clone.
+/// One core's connections to all peers. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers(Rc<Inner>);
 
 struct Inner {
     greeter: Greeter,
     addresses: Addresses,
-    /// Keeps a connection to every node, and so knows who is there.
+    /// Whether this core stays connected to every node to monitor its reachability.
     is_watching: bool,
     peers: RefCell<BTreeMap<NodeId, Rc<Peer>>>,
 }
 
 impl Peers {
-    /// `is_watching`: has a connection to every node of the catalogue, also while nothing is asked; one core of a node does.
+    /// Starts the client. With `is_monitor`, it stays connected to every node even when idle. One core per
+    /// node sets it.
     pub fn start(greeter: Greeter, is_watching: bool) -> Self {
         let runtime = greeter.runtime.clone();
         let (addresses, peers) = Default::default();
@@ -85,7 +86,7 @@ impl Inner {
         }
     }
 
-    /// Sends a request; `time` is for the way there alone.
+    /// Connects if necessary and sends a request. `timeout` applies only to connecting.
     async fn ask(
         &self,
         peer: &Peer,
@@ -109,7 +110,8 @@ struct Asked {
     time_ms: Option<u64>,
 }
 
-/// Whether how long it takes says something of the node: others depend on what is asked.
+/// Returns true if the method's latency counts toward the node's health. These are the methods that writes
+/// and consensus wait for.
 fn is_measured(call: Call) -> bool {
     matches!(call, Call::Raft | Call::Write | Call::RegisterFields)
 }
@@ -160,7 +162,9 @@ impl Nodes for Peers {
                     Ok(answer?)
                 }
                 None if answered.is_sent() => Err(CallError::Unknown(no_answer(time))),
-                None => Err(CallError::NotSent(format!("the node took no more requests within {time:?}"))),
+                None => Err(CallError::NotSent(format!(
+                    "the node had no capacity for the request within {time:?}"
+                ))),
             }
         })
     }

@@ -23,7 +23,8 @@ const STATE_MAX: Duration = Duration::from_secs(60);
 const STATE_BYTES: usize = 128 * 1024;
 
 /// The error for a joining node whose data directories belong to another cluster.
-pub const FOREIGN_DATA: &str = "data belongs to another cluster; start without -join or with empty directories";
+pub const FOREIGN_DATA: &str =
+    "data belongs to another cluster; start without -join or with empty directories";
 
 /// Carries Raft traffic to the other members.
 pub struct RaftLink {

@@ -252,11 +252,7 @@ pub async fn run(
                 again = AGAIN;
             }
             Err(reason) => {
-                tracing::warn!(
-                    shard = shard.shard.0,
-                    reason,
-                    "failed to copy a shard; will retry"
-                );
+                tracing::warn!(shard = shard.shard.0, reason, "failed to copy a shard; will retry");
                 wait_ns = runtime.monotonic_ns() + again.as_nanos() as u64;
                 again = AGAIN_MAX.min(2 * again);
             }
@@ -328,7 +324,8 @@ async fn fetch(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, lack: &Lack) -
     // applied it.
     let open = || data.pending_deletes.iter().filter(|delete| !delete.left.contains(&nodes.this()));
     let source = source.filter(|node| !open().any(|delete| delete.left.contains(node)));
-    let source = source.min_by_key(|node| lag.is_behind(*node)).ok_or("no up-to-date replica is reachable")?;
+    let source =
+        source.min_by_key(|node| lag.is_behind(*node)).ok_or("no up-to-date replica is reachable")?;
     let from = OtherOwner { cores, nodes, node: source, shard, core };
     let manifest = from.ask(Wanted::All).await?;
     let fetched = from.fetch_files(&manifest).await?;
@@ -416,7 +413,11 @@ impl OtherOwner<'_> {
                     .await
                     .map_err(|failure| failure.to_string())?;
                 if bytes.len() as u64 != length {
-                    return Err(format!("node {} returned {} bytes instead of {length}", self.node, bytes.len()));
+                    return Err(format!(
+                        "node {} returned {} bytes instead of {length}",
+                        self.node,
+                        bytes.len()
+                    ));
                 }
                 bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
                 let request = FileRequest::Put { shard, name: file.id, offset, bytes };

@@ -1,10 +1,10 @@
 //! Splitting of writes that are too large for a replica's request pool or write pool.
 //!
-//! Nodes can have pools of different sizes, so the sender learns a limit only from a rejection. It then halves
-//! the list of batches, and after that the rows of a batch, until each part fits or is a single row.
+//! Nodes can have pools of different sizes, so the sender learns a limit only from a rejection. It then
+//! halves the list of batches, and after that the rows of a batch, until each part fits or is a single row.
 //!
-//! The parts of a batch keep its version, and among equal versions the last to arrive wins. They are therefore
-//! sent one at a time, in row order, and none is sent after a part that must be retried.
+//! The parts of a batch keep its version, and among equal versions the last to arrive wins. They are
+//! therefore sent one at a time, in row order, and none is sent after a part that must be retried.
 
 use std::borrow::Cow;
 
@@ -24,7 +24,8 @@ pub type Part<'a> = (usize, Cow<'a, Batch>);
 /// Sends `batches` in one request, or in as many as the replica needs. `send` returns one response per part.
 ///
 /// Returns one response per batch. "Too large" means that all rows are stored except those that can never be.
-/// After any other failure, or an error from `send`, some rows may be stored and the whole batch must be resent.
+/// After any other failure, or an error from `send`, some rows may be stored and the whole batch must be
+/// resent.
 pub async fn send_in_parts<'a, R: Response, E>(
     batches: impl Iterator<Item = &'a Batch>,
     send: impl AsyncFn(&[Part<'a>]) -> Result<Vec<R>, E>,
@@ -57,7 +58,8 @@ pub async fn send_in_parts<'a, R: Response, E>(
     Ok(responses.into_iter().map(|response| response.expect("BUG: a batch without a response")).collect())
 }
 
-/// Returns the first and the second half of a batch's rows, each with only the series and shapes that it uses.
+/// Returns the first and the second half of a batch's rows, each with only the series and shapes that it
+/// uses.
 fn halves(batch: &Batch) -> [Batch; 2] {
     let (keys, mut rows) = (batch.series().whole(), batch.rows());
     let (clock, node) = batch.version();
@@ -109,7 +111,7 @@ mod tests {
         batch
     }
 
-    /// Sends batches to a replica that takes requests of size 10.
+    /// Sends batches to a replica that accepts requests up to size 10.
     fn check(batches: &[&[i64]], expected_requests: &[&[i64]], expected: &[Taken]) {
         let batches: Vec<_> = batches.iter().map(|sizes| batch(sizes)).collect();
         let stored = RefCell::new(Vec::new());

@@ -1,20 +1,23 @@
-//! What the write path asks of another node: [`Call::Write`](super::Call::Write) and
-//! [`Call::RegisterFields`](super::Call::RegisterFields), both sides of them. Beside them [`Call::Debts`](super::Call::Debts),
-//! which is drawn in [`watch`].
+//! Encodes and handles the RPCs of the write path. Also dispatches the other replication RPCs, such as the
+//! status request that is specified in [`watch`].
 //!
-//!     write, asked       per batch: varint shard, varint group, varint epoch, varint length, the batch
-//!     write, answered    per batch: u8 0 stored
-//!                                      1 the shard is gone, and nothing to be stored
-//!                                      2 its owners are others, varint epoch
-//!                                      3 refused, text; permanently if the text begins with "too large: "
-//!     fields, asked      varint group, the fields with the types they were given
-//!     fields, answered   u8 0 the fields with the types that hold | 1 refused, text
-//!     gaps, asked        varint a node, what it lacks ([`Gap`])
-//!     gaps, answered     u8 0 it has noted that
+//! ```text
+//! Write           request    per batch: varint shard, varint group, varint epoch, varint length, batch
+//!                 response   per batch: u8 0 stored
+//!                                          1 the shard was dropped
+//!                                          2 the owners have changed, varint epoch
+//!                                          3 rejected, message; permanent if it starts with "too large: "
+//! RegisterFields  request    varint group, the fields with their proposed types
+//!                 response   u8 0 and the fields with their assigned types, or u8 1 and an error message
+//! ReportGaps      request    varint node, list of gaps
+//!                 response   u8 0 if the gaps are durable, otherwise empty
+//! ```
 //!
-//! Batches: docs/formats/batch.md. They come checked, so that the owner takes all of each. The rest is written as plain
-//! values are ([`coded`]). The epoch is that of the shard as the sender knows it: an owner that knows a newer one says so, and one
-//! that does not know the shard yet waits for its own catalogue.
+//! Batches are specified in `docs/formats/batch.md`. The coordinator has already validated them, so a replica
+//! stores each one in full. Other values use the standard encoding ([`coded`]).
+//!
+//! The epoch is the shard's ownership epoch as the sender knows it. A replica that knows a newer epoch
+//! returns it. A replica whose metadata is older than the epoch waits briefly to catch up.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -35,15 +38,15 @@ use super::{Call, CallError, Nodes, outside, shard_copy, types, watch};
 use crate::cores::Cores;
 use crate::runtime::LocalFuture;
 
-/// How long the catalogue of an owner may be behind that of whoever writes to it.
+/// How long a replica waits for its metadata to catch up with the coordinator's.
 const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Between two looks at it.
+/// Polling interval during that wait.
 const CATALOGUE_LOOKS: Duration = Duration::from_millis(5);
 
-/// Marks a refusal as permanent. Older releases would reject a whole response that had a new tag.
+/// Marks a rejection as permanent. It is a message prefix because older releases cannot decode a new tag.
 const TOO_LARGE: &str = "too large: ";
 
-/// Adds a batch to the body of a call.
+/// Appends a batch to the body of a write request.
 pub fn put_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch: u64, batch: &[u8]) {
     shard.put(body);
     group.put(body);
@@ -52,13 +55,13 @@ pub fn put_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch:
     body.extend_from_slice(batch);
 }
 
-/// A batch as it comes.
+/// One decoded batch of a write request.
 pub struct Asked {
     pub epoch: u64,
     pub write: ShardWrite,
 }
 
-/// The batches of a call.
+/// Decodes the body of a write request.
 pub fn batches_of(mut body: &[u8]) -> Result<Vec<Asked>, Malformed> {
     let (mut batches, body) = (Vec::new(), &mut body);
     while !body.is_empty() {
@@ -69,18 +72,19 @@ pub fn batches_of(mut body: &[u8]) -> Result<Vec<Asked>, Malformed> {
     Ok(batches)
 }
 
-/// What an owner says of one batch.
+/// A replica's result for one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
-    /// Durable.
+    /// The batch is durable.
     Stored,
-    /// Its shard was dropped.
+    /// The shard was dropped.
     Gone,
-    /// The catalogue names other owners from this index on.
+    /// The shard's owners changed at this metadata index.
     Moved(u64),
-    /// Not now, and why.
+    /// The write failed for the given reason and may be retried.
     Refused(String),
-    /// The batch, with those sent along, exceeds a fixed limit. Only a smaller request can succeed.
+    /// The batch, together with the others in the request, exceeds a fixed limit. Only a smaller request can
+    /// succeed.
     TooLarge(String),
 }
 
@@ -123,18 +127,18 @@ impl Coded for Taken {
                     None => Self::Refused(reason),
                 }
             }
-            _ => return Err(Malformed("what became of a batch")),
+            _ => return Err(Malformed("unknown write result")),
         })
     }
 }
 
-/// The answer to a call with so many batches.
+/// Decodes the response to a write request that had `batches` batches.
 pub fn taken_from(mut answer: &[u8], batches: usize) -> Result<Vec<Taken>, Malformed> {
     let taken = (0..batches).map(|_| Taken::take(&mut answer)).collect::<Result<_, _>>()?;
-    if answer.is_empty() { Ok(taken) } else { Err(Malformed("more answers than batches")) }
+    if answer.is_empty() { Ok(taken) } else { Err(Malformed("more results than batches")) }
 }
 
-/// Returns the response for each batch of a write call, or why there is none.
+/// Converts the outcome of a write RPC to one result per batch, or to an error message.
 pub fn taken_from_call(answer: Result<Vec<u8>, CallError>, batches: usize) -> Result<Vec<Taken>, String> {
     match answer {
         Ok(bytes) => {
@@ -145,24 +149,24 @@ pub fn taken_from_call(answer: Result<Vec<u8>, CallError>, batches: usize) -> Re
     }
 }
 
-/// The body of a question for the types that hold.
+/// Encodes a [`RpcMethod::RegisterFields`] request.
 pub fn put_fields(group: ShardGroupId, asked: Vec<FieldDefinition>) -> Vec<u8> {
     coded::bytes_of(&(group, asked))
 }
 
-/// The types that hold; the error is the other node's reason, or that its answer is none.
+/// Decodes the assigned field types. Fails if the node rejected the request or the response is malformed.
 pub fn fields_from(mut answer: &[u8]) -> Result<Vec<FieldDefinition>, String> {
     if answer.is_empty() {
-        return Err("it starts or stops".to_owned());
+        return Err("the node is starting or shutting down".to_owned());
     }
-    let malformed = |Malformed(what)| format!("malformed answer: {what}");
+    let malformed = |Malformed(what)| format!("malformed response: {what}");
     match take_byte(&mut answer).map_err(malformed)? {
         0 => coded::whole(answer).map_err(malformed),
         _ => Err(coded::whole(answer).map_err(malformed)?),
     }
 }
 
-/// One core's side that answers.
+/// Handles inbound replication RPCs on one core.
 pub struct Writes {
     cores: Cores,
     nodes: Rc<dyn Nodes>,
@@ -170,14 +174,14 @@ pub struct Writes {
     lack: Option<Lack>,
 }
 
-/// Makes durable what a node lacks.
+/// A callback that durably records writes that a node is missing.
 pub type Lack = Rc<dyn Fn(NodeId, Vec<Gap>) -> LocalFuture<tidemark_engine::Result<()>>>;
 
-/// This node's shards, as of an index of the catalogue.
+/// A cache of this node's shards, valid for one metadata index.
 #[derive(Default)]
 struct Held {
     index: Option<u64>,
-    /// Core and epoch.
+    /// The core and ownership epoch of each shard.
     shards: HashMap<ShardId, (usize, u64)>,
 }
 
@@ -186,12 +190,12 @@ impl Writes {
         Self { cores, nodes, held: RefCell::default(), lack: None }
     }
 
-    /// What other nodes say that somebody lacks is noted there.
+    /// Records the gaps that peers report in `hints`.
     pub fn noting_gaps<D: Disk>(self, hints: &HintQueues<D>) -> Self {
         Self { lack: Some(hints.noting()), ..self }
     }
 
-    /// Answers a call of the write path. `None`: it is no such call, or its body is of another release.
+    /// Handles a replication RPC. Returns `None` for other methods and for requests that cannot be decoded.
     pub async fn serve(&self, call: Call, body: &[u8]) -> Option<Vec<u8>> {
         match call {
             Call::Write => self.write(body).await,
@@ -209,10 +213,11 @@ impl Writes {
         }
     }
 
-    /// Durable when it answers.
+    /// Handles a write request. Batches reported as stored are durable. Returns `None` if the request cannot
+    /// be decoded.
     pub async fn write(&self, body: &[u8]) -> Option<Vec<u8>> {
         let batches = batches_of(body).ok()?;
-        // What this node writes over it from now on is newer.
+        // Advance the clock, so that this node's later overwrites get higher versions.
         batches.iter().for_each(|asked| self.cores.see_clock(asked.write.batch.version().0));
         let newest = batches.iter().map(|asked| asked.epoch).max().unwrap_or(0);
         self.catalogue_reaches(newest).await;
@@ -280,12 +285,12 @@ impl Writes {
             Some(registrar) if registrar == this => {
                 types::decide(&self.cores, &*self.nodes, group, asked).await
             }
-            Some(other) => Err(format!("node {other} decides the types of this group")),
+            Some(other) => Err(format!("node {other} assigns the field types of this shard group")),
             None => Err(format!("no shard group {group}")),
         }
     }
 
-    /// The core that has the shard, or why nothing is to be written there.
+    /// Returns the core that holds the shard, or the result to report if the write cannot be applied here.
     fn core_of(&self, write: &ShardWrite, epoch: u64) -> Result<usize, Taken> {
         let data = self.cores.view().current();
         let mut held = self.held.borrow_mut();
@@ -300,7 +305,9 @@ impl Writes {
             Some((_, known)) => Err(Taken::Moved(*known)),
             None => match data.live_group(write.group).and_then(|group| group.shard(write.shard)) {
                 Some(elsewhere) => Err(Taken::Moved(elsewhere.epoch)),
-                None if epoch > data.index => Err(Taken::Refused("the catalogue is behind".to_owned())),
+                None if epoch > data.index => {
+                    Err(Taken::Refused("the node's cluster metadata is out of date".to_owned()))
+                }
                 None => Err(Taken::Gone),
             },
         }
@@ -357,7 +364,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..100), count in 0usize..9) {
+        fn any_bytes_are_read_without_a_panic(
+            bytes in prop::collection::vec(any::<u8>(), 0..100),
+            count in 0usize..9,
+        ) {
             let _ = (taken_from(&bytes, count), fields_from(&bytes), batches_of(&bytes).is_ok());
         }
     }

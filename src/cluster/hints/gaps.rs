@@ -188,7 +188,10 @@ impl<D: Disk> Gaps<D> {
         }
         for path in former {
             if let Err(error) = remove_journal(disk, &path).await {
-                tracing::warn!(%error, "failed to remove the gaps of a former core; the next startup tries again");
+                tracing::warn!(
+                    %error,
+                    "failed to remove the gaps of a former core; the next startup tries again"
+                );
             }
         }
         Ok(gaps)
@@ -303,7 +306,11 @@ impl<D: Disk> HintQueues<D> {
             is_durable =
                 is_durable || other != inner.around.nodes.this() && self.tell(other, node, &gaps).await;
         }
-        tracing::warn!(%node, is_durable, "failed to store hints for a node; it will fetch the writes from other replicas");
+        tracing::warn!(
+            %node,
+            is_durable,
+            "failed to store hints for a node; it will fetch the writes from other replicas"
+        );
         let mut unkept = inner.gaps.unkept.borrow_mut();
         unkept.retain(|_, gap| gap.until >= clock);
         if is_durable {
@@ -406,7 +413,10 @@ impl<D: Disk> HintQueues<D> {
             if others.iter().all(|node| own.given_by(*node) == Some(ALL)) {
                 if shard.is_some() && others.is_empty() {
                     let shard = own.gap.shard;
-                    tracing::error!(%shard, "data loss: hints for this shard were dropped and it has no other replica");
+                    tracing::error!(
+                        %shard,
+                        "data loss: hints for this shard were dropped and it has no other replica"
+                    );
                 }
                 gaps.noted.borrow_mut().own.retain(|_, known| *known != own);
                 gaps.again.borrow_mut().retain(|(shard, _), _| *shard != own.gap.shard);
@@ -459,7 +469,12 @@ impl<D: Disk> HintQueues<D> {
             Err(reason) => {
                 if gaps.again.borrow_mut().insert(asking, runtime.monotonic_ns() + AGAIN_NS).is_none() {
                     let shard = gap.shard;
-                    tracing::warn!(%shard, %node, reason, "failed to fetch missing writes from another replica; will retry");
+                    tracing::warn!(
+                        %shard,
+                        %node,
+                        reason,
+                        "failed to fetch missing writes from another replica; will retry"
+                    );
                 }
                 Ok(())
             }

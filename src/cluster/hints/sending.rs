@@ -1,4 +1,4 @@
-//! From a queue to its node.
+//! Replays a hint queue to its target node.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,21 +15,22 @@ use super::queue::{Queue, add, gaps_of};
 use super::{HintQueues, Hints};
 use crate::runtime::settled::settled;
 
-/// Between two looks whether a node gives a sign of life.
+/// Interval between checks of the target's reachability.
 const LOOKS: Duration = Duration::from_millis(250);
 
-/// Calls that are refused whole before the queue waits: a full node would have all of it written anew and anew.
+/// Replay backs off after this many consecutive RPCs are rejected entirely. Otherwise a target with a full
+/// disk would cause the queue to be rewritten continuously.
 const REFUSED_MAX: u32 = 3;
 
-/// What became of a call.
+/// The outcome of a replay RPC.
 enum Sent {
-    /// At least some of it.
+    /// At least one hint was accepted, or there was nothing to send.
     Taken,
     Refused,
     Unanswered,
 }
 
-/// A write on its way.
+/// A queued write, decoded for replay.
 struct Hint {
     shard: ShardId,
     group: ShardGroupId,
@@ -42,12 +43,12 @@ impl Hint {
     }
 }
 
-/// Sends what comes into a queue until it is closed.
+/// Replays a queue until it is closed or removed.
 pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let (limits, runtime) = (queues.0.limits, queues.0.around.runtime.clone());
     let mut wait = limits.retry;
     let mut purge_ns = 0;
-    // What is sent is removed, and others may need it first.
+    // Wait for recovery, which may need to copy hints to other queues before replay removes them.
     queues.0.read.until(|| queues.0.unread.get() == 0).await;
     loop {
         queue.filled.until(|| queue.unsent().is_some() || queue.is_closed() || queues.is_done(&queue)).await;
@@ -60,7 +61,7 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         if runtime.monotonic_ns() >= purge_ns {
             purge_ns = runtime.monotonic_ns() + limits.purge.as_nanos() as u64;
             let oldest_ns = settled(runtime.wall_ns()).saturating_sub(limits.age_max.as_nanos() as i64);
-            while queue.is_older_than(oldest_ns) && queues.give_up(&queue, "they are too old").await.is_ok() {
+            while queue.is_older_than(oldest_ns) && queues.give_up(&queue, "max-age exceeded").await.is_ok() {
             }
         }
         if queues.is_silent(queue.node) || queues.0.sending.get() >= limits.sending_max {
@@ -73,10 +74,12 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         queues.0.sending.set(queues.0.sending.get() - 1);
         match sent {
             Ok(Sent::Taken) => wait = limits.retry,
-            // A node that starts says nothing until it has read its WAL, and then it is to get everything at once.
+            // Do not back off. A starting node does not respond until it has replayed its WAL, and should
+            // then catch up immediately.
             Ok(Sent::Unanswered) => runtime.sleep(limits.retry).await,
             Ok(Sent::Refused) => {
-                // Whoever restarts it has mended what was wrong.
+                // End the backoff early if the node goes down, because a restart has probably fixed the
+                // cause.
                 let is_gone = async {
                     while !queues.is_silent(queue.node) {
                         runtime.sleep(LOOKS).await;
@@ -89,7 +92,7 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
             Err(_) if queue.counts.dropped.get() > dropped => {}
             Err(error) => {
                 if !queue.is_closed() {
-                    tracing::warn!(node = %queue.node, %error, "hints cannot be read");
+                    tracing::warn!(node = %queue.node, %error, "failed to replay hints; will retry");
                 }
                 runtime.sleep(limits.retry_max).await;
             }
@@ -98,14 +101,15 @@ pub async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
 }
 
 impl<D: Disk> HintQueues<D> {
-    /// A node that is no more has nothing to say: its hints go to others.
+    /// Returns true if `node` is an unreachable member. Returns false for a removed node, so that its hints
+    /// are redirected.
     fn is_silent(&self, node: NodeId) -> bool {
         node != self.0.around.nodes.this()
             && self.0.around.nodes.state(node) == NodeState::Silent
             && self.0.around.view.current().node(node).is_some()
     }
 
-    /// Nothing will come into this queue any more: its core or its node is gone.
+    /// Returns true if the queue gets no new hints, because its core or target node no longer exists.
     fn is_done(&self, queue: &Queue<D>) -> bool {
         queue.number != self.0.around.core.0 as u64 || self.0.around.view.current().node(queue.node).is_none()
     }
@@ -113,17 +117,17 @@ impl<D: Disk> HintQueues<D> {
     async fn remove(&self, queue: &Queue<D>) {
         self.0.queues.borrow_mut().remove(&(queue.node, queue.number));
         if let Err(error) = queue.remove().await {
-            tracing::warn!(folder = queue.folder, %error, "an empty queue of hints stays on disk");
+            tracing::warn!(dir = queue.folder, %error, "failed to remove an empty hint queue");
         }
     }
 
-    /// Sends what is in the queue now. Tells what became of the last call.
+    /// Replays the queue's current contents and returns the outcome of the last RPC.
     async fn send(&self, queue: &Queue<D>) -> Result<Sent> {
         let Some((first, last)) = queue.unsent() else { return Ok(Sent::Taken) };
         let mut records = queue.read((first, last)).await?;
         let (mut hints, mut bytes, mut refused) = (Vec::new(), 0, 0);
         loop {
-            // Not every sequence has a record: journals keep some for themselves.
+            // Sequence numbers may have holes, because the journal reserves some for its own use.
             let through = match records.next().await? {
                 Some(record) if record.sequence < first => continue,
                 Some(record) if record.sequence <= last => {
@@ -149,7 +153,7 @@ impl<D: Disk> HintQueues<D> {
         }
     }
 
-    /// One call. What the node refuses goes to the end of the queue.
+    /// Replays one group of hints. Rejected hints move to the end of the queue.
     async fn send_some(&self, queue: &Queue<D>, hints: Vec<Hint>, bytes: u64) -> Result<Sent> {
         let inner = &*self.0;
         add(&queue.counts.bytes_read, bytes);
@@ -157,7 +161,7 @@ impl<D: Disk> HintQueues<D> {
         let mut sent = Vec::new();
         for hint in hints {
             if hint.shard.0 > data.last_shard_id {
-                // The catalogue does not know it yet.
+                // The local metadata does not include this shard yet.
                 return Ok(Sent::Unanswered);
             }
             let group = data.live_group(hint.group);
@@ -206,7 +210,8 @@ impl<D: Disk> HintQueues<D> {
         Ok(if again.len() == sent.len() { Sent::Refused } else { Sent::Taken })
     }
 
-    /// Records that the node lacks these hints, so that it fetches them from other replicas as files.
+    /// Drops these hints and records them as gaps, so that the node fetches them from other replicas as
+    /// files.
     async fn drop_too_large(&self, queue: &Queue<D>, hints: &[Entry<'_>]) -> Result<()> {
         self.0.gaps.note(queue.node, &gaps_of(hints)).await?;
         add(&queue.counts.dropped, hints.len() as u64);
@@ -229,7 +234,8 @@ impl<D: Disk> HintQueues<D> {
     }
 }
 
-/// The writes of a record. What is none would be refused for ever: it is counted and left out.
+/// Appends a record's writes to `hints`. Malformed entries are counted and dropped, because they could never
+/// be accepted.
 fn take_hints<D: Disk>(queue: &Queue<D>, record: &[u8], hints: &mut Vec<Hint>) {
     let entries = entries_of(record);
     let mut malformed = u64::from(entries.is_none());
@@ -242,6 +248,6 @@ fn take_hints<D: Disk>(queue: &Queue<D>, record: &[u8], hints: &mut Vec<Hint>) {
     }
     if malformed > 0 {
         add(&queue.counts.dropped, malformed);
-        tracing::error!(folder = queue.folder, malformed, "hints that are no writes are left out");
+        tracing::error!(dir = queue.folder, malformed, "dropped malformed hints");
     }
 }

@@ -1,4 +1,4 @@
-//! Queues on a simulated disk, and nodes that come and go.
+//! Hinted handoff tests with a simulated disk and mock peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use crate::meta::{Command, Data};
 use crate::runtime::sim::Simulation;
 use tidemark_engine::model::coded::{Coded, whole};
 
-/// This is node 1; the others take what they are sent while they are up.
+/// Mock peers of node 1. They accept writes while they are up.
 #[derive(Default)]
 struct Cluster {
     up: RefCell<Vec<u64>>,
-    /// A shard that is refused everywhere.
+    /// A shard whose writes every node rejects.
     poisoned: Cell<u64>,
     /// Every call with a write of this shard exceeds the request pool.
     oversized: Cell<u64>,
-    /// Numbers of writes by node, in order of arrival.
+    /// The numbers of the accepted writes, per node, in arrival order.
     taken: RefCell<BTreeMap<u64, Vec<u64>>>,
-    /// What nodes were told that they lack.
+    /// The gaps reported to peers, with the affected node.
     told: RefCell<Vec<(u64, Gap)>>,
-    /// What this node fetched: from whom, and between which clocks.
+    /// This node's fetches: the source node and the timestamp range.
     fetched: RefCell<Vec<(u64, u64, u64)>>,
-    /// Up to where the others have what comes to them.
+    /// The timestamp below which the peers have received all writes.
     arrived: Cell<u64>,
 }
 
@@ -111,7 +111,7 @@ impl Nodes for Others {
     }
 }
 
-/// Nodes 1 to `nodes`, and a group of two shards that all of them own.
+/// Returns metadata with nodes 1 to `nodes` and a group of two shards that all of them own.
 fn catalogue(nodes: u64) -> Data {
     let mut data = Data::default();
     let node = |id| Command::SetNode {
@@ -135,7 +135,7 @@ fn catalogue(nodes: u64) -> Data {
     data
 }
 
-/// When the first write was made: versions tell the time.
+/// The timestamp of write 0. It is realistic because hints expire by their version.
 const BEGIN: u64 = 1_704_067_200_000_000_000;
 
 fn batch(number: u64, bytes: usize) -> Batch {
@@ -198,11 +198,11 @@ impl World {
     }
 }
 
-/// Keeps a write for a node.
+/// Queues one write for `node`.
 async fn keep(queues: &HintQueues<SimDisk>, node: u64, shard: u64, version: u64, bytes: usize) {
     let batch = batch(version, bytes);
     let entry = Entry::Write { shard: ShardId(shard), group: ShardGroupId(1), batch: batch.as_bytes() };
-    queues.keep(NodeId(node), &[entry]).await.expect("kept");
+    queues.keep(NodeId(node), &[entry]).await.expect("hint is queued");
 }
 
 fn run<F: Future<Output = ()> + 'static>(nodes: u64, test: impl FnOnce(World) -> F) {
@@ -261,9 +261,9 @@ fn writes_that_come_together_are_one_record_and_what_cannot_be_written_yet_is_wa
         world.runtime.sleep(Duration::from_millis(1)).await;
         world.disk.resume();
         for _ in 1..=100 {
-            ends.recv_async().await.expect("kept");
+            ends.recv_async().await.expect("hint is queued");
         }
-        assert!(world.disk.writes() - writes_before < 10, "a write of the disk for each");
+        assert!(world.disk.writes() - writes_before < 10, "appends were not grouped");
         world.cluster.up.borrow_mut().push(2);
         world.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(world.cluster.of(2).len(), 101);
@@ -342,7 +342,7 @@ fn what_is_too_much_or_too_old_goes_and_its_node_is_told_what_it_lacks() {
             keep(&queues, 2, 1, version, 1 << 20).await;
         }
         let (dropped, waiting) = (sum(&queues, "writeDropped"), sum(&queues, "queueDepth"));
-        assert!(dropped > 0 && dropped + waiting == 20, "{dropped} dropped, {waiting} wait");
+        assert!(dropped > 0 && dropped + waiting == 20, "{dropped} dropped, {waiting} queued");
         assert!(sum(&queues, "queueBytes") <= 12 << 20);
         world.runtime.sleep(2 * age_max).await;
         assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (20, 0));
@@ -356,7 +356,7 @@ fn what_is_too_much_or_too_old_goes_and_its_node_is_told_what_it_lacks() {
         world.runtime.sleep(Duration::from_secs(1)).await;
         let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: first, until: BEGIN + 20 };
         assert_eq!(*world.cluster.told.borrow(), [(2, gap)]);
-        assert_eq!(Hints::gaps(&queues), lacked, "others may have heard the node before it knew");
+        assert_eq!(Hints::gaps(&queues), lacked, "peers may have polled the node before it knew of the gap");
         world.runtime.sleep(Duration::from_secs(3)).await;
         assert_eq!(Hints::gaps(&queues), GapClocks::default());
     });
@@ -367,12 +367,16 @@ fn a_node_fetches_what_it_lacks_from_every_other_owner_when_that_has_all_itself(
     run(3, |mut world| async move {
         let queues = world.queues((1, 2), LIMITS).await;
         let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: BEGIN + 5, until: BEGIN + 9 };
-        queues.noting()(NodeId(1), vec![gap]).await.expect("noted");
+        queues.noting()(NodeId(1), vec![gap]).await.expect("gap is recorded");
         world.cluster.arrived.set(BEGIN + 7);
         world.cluster.up.borrow_mut().push(2);
         world.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(*world.cluster.fetched.borrow(), [(2, 5, 9)]);
-        assert_eq!(Hints::gaps(&queues).since, [(NodeId(1), BEGIN + 5)], "the other lacks something, too");
+        assert_eq!(
+            Hints::gaps(&queues).since,
+            [(NodeId(1), BEGIN + 5)],
+            "the source has not caught up either"
+        );
         world.cluster.arrived.set(BEGIN + 10);
         world.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(world.cluster.fetched.take(), [(2, 5, 9), (2, 7, 9)]);
@@ -380,10 +384,10 @@ fn a_node_fetches_what_it_lacks_from_every_other_owner_when_that_has_all_itself(
         assert_eq!(
             (clocks.since, clocks.versions_from),
             (vec![], Some(BEGIN + 5)),
-            "as good as who is there"
+            "the node is as current as all reachable replicas"
         );
 
-        // Another core takes it over.
+        // After a restart with fewer cores, another core takes over the gap.
         queues.close().await.expect("closes");
         world.disk = world.disk.crash();
         let queues = world.queues((0, 1), LIMITS).await;
