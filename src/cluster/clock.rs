@@ -87,8 +87,11 @@ pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
                 Ok(()) => cores.set_ceiling(ceiling),
                 Err(_) if has_failed => {}
                 Err(error) => {
-                    tracing::warn!(%error, "failed to persist the clock's upper bound; files retain row versions until a \
-                         retry succeeds")
+                    tracing::warn!(
+                        %error,
+                        "failed to persist the clock's upper bound; files retain row versions until a retry \
+                         succeeds"
+                    )
                 }
             }
             has_failed = saved.is_err();

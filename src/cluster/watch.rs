@@ -180,8 +180,12 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack
             let data = cores.view().current();
             for (node, member) in watch.members.iter().filter(|(node, _)| data.node(**node).is_none()) {
                 if let Err(error) = inherit(&cores, &data, *node, member, &lack).await {
-                    tracing::error!(%node, %error, "failed to recover the pending writes of a removed node; some replicas may be \
-                         missing them");
+                    tracing::error!(
+                        %node,
+                        %error,
+                        "failed to recover the pending writes of a removed node; some replicas may be \
+                         missing them"
+                    );
                 }
             }
             if let Some((word, woken)) = word_and_woken(&cores).await {
@@ -199,16 +203,24 @@ pub async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, lack: Lack
                 match hand_on(&cores, node, since).await {
                     Ok(count) => {
                         if count > 0 {
-                            tracing::info!(%node, count, "queued hints to re-replicate writes that were in flight when the node \
-                                 stopped");
+                            tracing::info!(
+                                %node,
+                                count,
+                                "queued hints to re-replicate writes that were in flight when the node \
+                                 stopped"
+                            );
                         }
                         watch.handed_on(node, count, clock, runtime.monotonic_ns(), is_there);
                     }
                     Err(_) if asked_ns < warn_again_ns => {}
                     Err(error) => {
                         warn_again_ns = asked_ns + SETTLED_NS;
-                        tracing::warn!(%node, %error, "failed to re-replicate writes that were in flight when the node stopped; \
-                             will retry");
+                        tracing::warn!(
+                            %node,
+                            %error,
+                            "failed to re-replicate writes that were in flight when the node stopped; will \
+                             retry"
+                        );
                     }
                 }
             }
