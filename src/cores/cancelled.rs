@@ -70,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    /// Stands in for memory that the work holds. Clears the flag on drop.
+    /// Represents memory that the work holds. Clears the flag on drop.
     struct Held<'a>(&'a Cell<bool>);
 
     impl Drop for Held<'_> {

@@ -1,5 +1,5 @@
-//! What a core counts, beside what its store and its connections count themselves. Plain numbers of one core; another
-//! core gets a copy.
+//! Per-core counters, in addition to those of the store and the network layer. They are not atomic; other
+//! cores request a snapshot.
 
 use std::cell::Cell;
 
@@ -8,11 +8,11 @@ use tidemark_net::stats::Stats as NetStats;
 
 macro_rules! counters {
     ($($name:ident: $help:literal,)*) => {
-        /// Counters of one core. They only grow, except those called `…_now`.
+        /// One core's counters. Names ending in `_now` are gauges; all others only increase.
         #[derive(Default)]
         pub struct Counters { $(#[doc = $help] pub $name: Cell<u64>,)* }
 
-        /// A copy of [`Counters`].
+        /// A snapshot of [`Counters`].
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub struct CounterValues { $(#[doc = $help] pub $name: u64,)* }
 
@@ -23,7 +23,7 @@ macro_rules! counters {
         }
 
         impl CounterValues {
-            /// Name, help and value of each.
+            /// Returns the name, help text and value of each counter.
             pub fn list(&self) -> Vec<(&'static str, &'static str, u64)> {
                 vec![$((stringify!($name), $help, self.$name),)*]
             }
@@ -37,54 +37,53 @@ macro_rules! counters {
 
 counters! {
     requests: "HTTP requests",
-    requests_active_now: "HTTP requests being answered",
+    requests_active_now: "HTTP requests in progress",
     requests_ns: "time spent on HTTP requests",
-    query_requests: "requests of /query",
-    query_requests_ns: "time spent on requests of /query",
-    query_response_bytes: "bytes of answers of /query",
-    write_requests: "requests of /write",
-    write_requests_active_now: "requests of /write being answered",
-    write_requests_ns: "time spent on requests of /write",
-    write_request_bytes: "bytes of bodies of /write, as they were sent",
-    ping_requests: "requests of /ping",
-    status_requests: "requests of /status",
-    client_errors: "answers of 400 to 499",
-    server_errors: "answers of 500 to 599",
-    auth_failures: "requests without the right to what they asked",
-    points_written_ok: "points taken by /write",
-    points_written_dropped: "points of /write that were refused while others were stored",
-    points_written_fail: "points of /write that failed whole",
-    writes_throttled: "writes refused because too many waited",
-    bodies_refused: "bodies refused because their pool was full",
-    write_timeouts: "writes whose owner did not answer in time",
-    queries_active_now: "queries being executed",
-    queries_executed: "queries begun",
-    queries_finished: "queries ended",
+    query_requests: "requests to /query",
+    query_requests_ns: "time spent on requests to /query",
+    query_response_bytes: "response bytes sent by /query",
+    write_requests: "requests to /write",
+    write_requests_active_now: "requests to /write in progress",
+    write_requests_ns: "time spent on requests to /write",
+    write_request_bytes: "request body bytes received by /write, before decompression",
+    ping_requests: "requests to /ping",
+    status_requests: "requests to /status",
+    client_errors: "responses with a 4xx status",
+    server_errors: "responses with a 5xx status",
+    auth_failures: "requests that failed authentication or authorization",
+    points_written_ok: "points accepted by /write",
+    points_written_dropped: "points rejected in partial writes to /write",
+    points_written_fail: "points in /write requests that failed entirely",
+    writes_throttled: "writes rejected because too many were queued",
+    bodies_refused: "requests rejected because the request buffer pool was full",
+    write_timeouts: "writes that timed out waiting for a shard owner",
+    queries_active_now: "queries in progress",
+    queries_executed: "queries started",
+    queries_finished: "queries finished",
     query_duration_ns: "time spent on queries",
-    query_memory_bytes: "memory queries held at their peaks, added up",
+    query_memory_bytes: "sum of the peak memory use of all queries",
     mailbox_requests: "requests sent to other cores",
-    scans_elsewhere: "scans asked of other cores",
-    mailbox_full: "requests refused because another core's mailbox was full",
-    continuous_queries_ok: "runs of continuous queries that went well",
-    continuous_queries_failed: "runs of continuous queries that failed",
+    scans_elsewhere: "scans sent to other cores",
+    mailbox_full: "requests rejected because another core's mailbox was full",
+    continuous_queries_ok: "successful continuous query runs",
+    continuous_queries_failed: "failed continuous query runs",
     continuous_query_points: "points written by continuous queries",
-    prometheus_writes: "requests of Prometheus remote write",
-    prometheus_samples_left_out: "samples of Prometheus that no float field can hold",
-    prometheus_reads: "requests of Prometheus remote read",
-    hints_kept: "writes kept for owners that did not take them",
-    hint_points_sent: "points of kept writes that their owners took",
-    hints_dropped: "kept writes given up: too many, too old or too large",
-    hint_bytes_now: "bytes of kept writes",
-    tcp_points: "points received by TCP",
-    udp_points: "points received by UDP",
+    prometheus_writes: "Prometheus remote write requests",
+    prometheus_samples_left_out: "Prometheus samples skipped because a float field cannot store them",
+    prometheus_reads: "Prometheus remote read requests",
+    hints_kept: "hints stored for replicas that did not accept a write",
+    hint_points_sent: "points delivered by hinted handoff",
+    hints_dropped: "hints dropped because of a queue, age or size limit",
+    hint_bytes_now: "bytes of queued hints",
+    tcp_points: "points received over TCP",
+    udp_points: "points received over UDP",
 }
 
-/// Adds to a counter.
 pub fn add(counter: &Cell<u64>, amount: u64) {
     counter.set(counter.get().wrapping_add(amount));
 }
 
-/// Counts one up for as long as it lives.
+/// Increments a gauge, and decrements it on drop.
 pub struct Active<'a>(&'a Cell<u64>);
 
 impl<'a> Active<'a> {
@@ -100,7 +99,7 @@ impl Drop for Active<'_> {
     }
 }
 
-/// All numbers of one core.
+/// A snapshot of one core's statistics.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CoreStats {
     pub counters: CounterValues,

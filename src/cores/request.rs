@@ -1,4 +1,4 @@
-//! The closed list of what may be asked of a core: owned plain values only.
+//! The requests that a core serves, and their replies. They contain only owned, plain values.
 
 use std::sync::Arc;
 
@@ -15,27 +15,27 @@ use super::under_way::{Debts, Lag};
 use crate::meta::{Command, Data, MetaError, Outcome};
 use crate::runtime::Priority;
 
-/// Room a request takes in a mailbox beside its body, with the room kept for its reply.
+/// Mailbox credit that a request needs in addition to its body, including space for the reply.
 const SMALL_BYTES: u64 = 256;
 
-/// What one core asks of another, or of itself.
+/// A request to another core or to the current one.
 pub enum CoreRequest {
-    /// Batches for shards of the core.
+    /// Writes batches to the core's shards.
     Write {
         writes: Vec<ShardWrite>,
     },
-    /// Asked of a group's registrar: the types that hold.
+    /// Registers fields and returns their authoritative types. Sent to the shard group's type authority core.
     RegisterFields {
         group: ShardGroupId,
         asked: Vec<FieldDefinition>,
     },
-    /// Asked of the same: those that it knows.
+    /// Returns the fields that are already registered. Sent to the shard group's type authority core.
     KnownFields {
         group: ShardGroupId,
         asked: Vec<FieldDefinition>,
     },
     Delete(DeleteRequest),
-    /// Asked of every core: those that own one of them remove its data.
+    /// Removes the data of these shards. Sent to every core.
     DropShards(Vec<ShardRef>),
     /// Sent to every core when a measurement has lost its last series in a group.
     ForgetMeasurement {
@@ -43,92 +43,95 @@ pub enum CoreRequest {
         measurement: Vec<u8>,
     },
     Catalog(CatalogRequest),
-    /// Asked of core 0, where the catalogue is decided.
+    /// Proposes a metadata change. Core 0 only.
     Propose(Command),
-    /// Asked of core 0: who decides.
+    /// Returns the metadata leader. Core 0 only.
     Leader,
-    /// Asked of core 0: waits for the catalogue that the leader has now, as long as that may take.
+    /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
-    /// A newer catalogue. The one value that is shared: it never changes.
+    /// Installs newer metadata. It is immutable, so cores can share it.
     Install(Arc<Data>),
-    /// What the core owes the nodes.
+    /// Returns the writes that the core still has to deliver to each node.
     Debts,
-    /// A node has ended, perhaps in the midst of giving writes to their owners: what came here since a clock is kept for the others.
+    /// Stores hints for the other owners of all writes received from `from` since an HLC timestamp. Used when
+    /// that node stopped, possibly in the middle of replicating them.
     HandOn {
         from: NodeId,
         since: u64,
     },
-    /// How far the nodes are, as core 0 has found out.
+    /// Distributes the replication progress that core 0 has collected.
     Follow(Lag),
-    /// The disk has failed a write of another core: the whole node writes no more.
+    /// Makes the core read-only, because a disk write failed on another core.
     Refuse(Error),
-    /// At start: entries the asker found in its WAL.
+    /// Takes over WAL entries that another core found at startup.
     Adopt(Vec<ForeignEntry>),
     Stats,
-    /// Fails as a write would now.
+    /// Returns the error that a write would get now, if any.
     CheckWritable,
-    /// The queries that run on the core.
+    /// Lists the queries that are running on the core.
     Queries,
     KillQuery {
         id: u64,
     },
-    /// Newer watches for late points, against what was noted for the former ones.
+    /// Replaces the late-point watches and returns the marks recorded for the previous ones.
     ExchangeLate(Vec<LateWatch>),
-    /// Asked of core 0, where continuous queries run: has those of a name run as if it were this time. Empty names are
-    /// all databases, all queries.
+    /// Runs the matching continuous queries as if the current time were `time`. An empty `database` or `name`
+    /// matches everything. Core 0 only.
     RunContinuousQueries {
         database: String,
         name: String,
         time: i64,
     },
-    /// Counts requests by who sends them: `true` begins, `false` ends. The counts so far are the answer.
+    /// Starts (`true`) or stops (`false`) counting requests per client, and returns the counts so far.
     CountSenders(bool),
-    /// Numbers that are kept per listener, destination or database.
+    /// Returns statistics per listener, destination or database.
     TaggedStats,
-    /// What statements cost that were asked of the core.
+    /// Returns the cost statistics of the statements that the core coordinated.
     StatementStats,
-    /// Asked of core 0: what the node remembers of its last hour, from this time on (ms).
+    /// Returns the node's history since `since_ms`, up to one hour. Core 0 only.
     Remembered {
         since_ms: i64,
     },
-    /// Lines for this database were refused on another core: the core keeps long bodies for it whole.
+    /// Reports that another core rejected lines for this database. The core then buffers large bodies for it
+    /// instead of streaming them.
     WatchRejects(String),
-    /// Asked of core 0: keeps lines that were refused.
+    /// Stores rejected lines. Core 0 only.
     KeepRejects(Vec<(DatabaseId, Reject)>),
-    /// Asked of core 0: the refused lines for a database, or all.
+    /// Lists the rejected lines of a database, or of all if the name is empty. Core 0 only.
     Rejects {
         database: String,
     },
-    /// What these shards of the core hold.
+    /// Returns statistics for these shards of the core.
     ShardStats(Vec<ShardRef>),
-    /// Whole files that come or go.
+    /// Imports or exports shard files.
     File(FileRequest),
 }
 
-/// Asks for points of a measurement before a time.
+/// A request to record writes to a measurement with timestamps before a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LateWatch {
-    /// The asker's.
+    /// An id chosen by the caller.
     pub number: u32,
     pub database: String,
     pub retention_policy: String,
-    /// `None`: any.
+    /// `None` matches all measurements.
     pub measurement: Option<Vec<u8>>,
     /// The start of a window.
     pub before: i64,
-    /// Points are noted as ranges of this length, ns, aligned to `before`. No range spans two windows.
+    /// Points are recorded as ranges of this length in nanoseconds, aligned to `before`. No range spans two
+    /// windows.
     pub grain: i64,
 }
 
-/// Where late points were written.
+/// The time ranges that received late points.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LateMark {
-    /// Of the watch.
+    /// The id of the watch.
     pub number: u32,
     pub ranges: Vec<TimeRange>,
 }
 
-/// Writes and queries by one sender.
+/// The number of writes and queries from one client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SenderCount {
     /// "user:address", or the address.
@@ -137,7 +140,7 @@ pub struct SenderCount {
     pub queries: u64,
 }
 
-/// Numbers under tags.
+/// A named set of statistics with tags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaggedStats {
     pub name: &'static str,
@@ -145,19 +148,19 @@ pub struct TaggedStats {
     pub values: Vec<(&'static str, u64)>,
 }
 
-/// What the statements of one text cost since the start.
+/// The accumulated cost of one normalized statement since startup.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StatementStats {
-    /// Without its literals.
+    /// The statement without its literals.
     pub text: String,
     pub database: String,
     pub calls: u64,
     pub errors: u64,
     pub total_ns: u64,
     pub longest_ns: u64,
-    /// The most memory one of them held.
+    /// The highest peak memory use of any run.
     pub memory_bytes: u64,
-    /// When the last one ended, ms.
+    /// When the last run finished, in milliseconds.
     pub last_ms: i64,
     /// The slowest run that can be repeated.
     pub example: Option<StatementExample>,
@@ -172,13 +175,13 @@ pub struct StatementExample {
     pub took_ns: u64,
 }
 
-/// A line that was refused.
+/// A rejected line.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Reject {
     pub time_ns: i64,
     pub database: String,
     pub retention_policy: String,
-    /// As the `precision` of a write says it.
+    /// The write's `precision` parameter.
     pub precision: String,
     pub sender: String,
     pub reason: String,
@@ -187,26 +190,26 @@ pub struct Reject {
 
 coded_struct!(Reject { time_ns, database, retention_policy, precision, sender, reason, line });
 
-/// What a node remembers, the oldest first.
+/// A node's recent metric samples and warnings, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Remembered {
-    /// Time (ms) and the numbers `stats::history` names.
+    /// Each sample's time in milliseconds and its values, as named by `stats::history`.
     pub samples: Vec<(i64, Vec<u64>)>,
-    /// Whatever time was asked for.
+    /// All retained warnings, regardless of the requested start time.
     pub warnings: Vec<Warning>,
 }
 
-/// A line of the log at which somebody should look.
+/// A log entry at warning or error level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
     pub time_ms: i64,
     pub is_error: bool,
     pub text: String,
-    /// What the line says beside its text.
+    /// The entry's structured fields.
     pub fields: Vec<(&'static str, String)>,
 }
 
-/// A running query as others see it.
+/// A description of a running query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueryInfo {
     pub id: u64,
@@ -214,11 +217,11 @@ pub struct QueryInfo {
     pub database: String,
     pub duration_ns: u64,
     pub is_killed: bool,
-    /// The most it held so far; 0 where another node did not say.
+    /// Peak memory use so far, or 0 if a remote node did not report it.
     pub memory_bytes: u64,
 }
 
-/// What became of a kill.
+/// The result of `KILL QUERY` on one core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KillOutcome {
     Killed,
@@ -227,7 +230,7 @@ pub enum KillOutcome {
     Unknown,
 }
 
-/// The answer to each kind.
+/// The reply to a [`CoreRequest`].
 pub enum CoreReply {
     Written(Result<Vec<WriteOutcome>, Error>),
     Fields(Result<Vec<FieldDefinition>, Error>),
@@ -252,7 +255,7 @@ pub enum CoreReply {
 }
 
 impl CoreRequest {
-    /// The queue it is served in.
+    /// Returns the priority at which the request is served.
     pub fn priority(&self) -> Priority {
         match self {
             Self::Write { .. } => Priority::Ingest,
@@ -286,13 +289,13 @@ impl CoreRequest {
         }
     }
 
-    /// Whether it does nothing but answer, and that may take long: it ends when nobody waits for it any more.
+    /// Returns whether the request is a potentially slow read, which is cancelled when its caller goes away.
     pub fn is_question(&self) -> bool {
         matches!(self, Self::Catalog(_) | Self::ShardStats(_))
     }
 
-    /// Bytes it holds in the mailbox, with room for its reply. `None`: small and rare; it must get through also where data
-    /// fills the mailbox.
+    /// Returns the mailbox credit that the request and its reply need. `None` marks a small, rare request
+    /// that must get through even when data fills the mailbox.
     pub fn bytes(&self) -> Option<u64> {
         let body: u64 = match self {
             Self::Write { writes } => {

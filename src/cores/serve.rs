@@ -173,7 +173,7 @@ pub(super) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
 /// other's writes.
 pub(super) async fn spread_refusal<D: Disk>(store: Store<D>, cores: Cores) {
     let reason = store.refused().await;
-    tracing::error!(%reason, core = cores.this(), "storage is now read-only; restart the node to accept writes again");
+    tracing::error!(%reason, core = cores.this(), "read-only now; restart to accept writes again");
     cores.ask_others(|| CoreRequest::Refuse(reason.clone())).await;
 }
 
@@ -495,7 +495,7 @@ impl<D: Disk> Server<D> {
             let (cores, gone) = (self.cores.clone(), gone.clone());
             self.cores.runtime().spawn(Priority::Background, async move {
                 if let Err(error) = cores.ask(core, CoreRequest::DropShards(gone)).await {
-                    tracing::warn!(%error, core, "failed to remove dropped shards; will retry at the next startup");
+                    tracing::warn!(%error, core, "failed to remove dropped shards; startup will retry");
                 }
             });
         }

@@ -372,8 +372,8 @@ pub fn log_removal_notice(notice: RemovalNotice) {
         }
         RemovalNotice::Orphan { path } => tracing::warn!(
             path,
-            "set a file aside because its shard has no manifest; unless the server stopped during the shard's first \
-             snapshot, restore the shard from a backup"
+            "set a file aside because its shard has no manifest; unless the server stopped during the \
+             shard's first snapshot, restore the shard from a backup"
         ),
     }
 }

@@ -122,7 +122,7 @@ impl<D: Disk> Server<D> {
                 field = %String::from_utf8_lossy(&field.field),
                 in_file = field.field_type.name(),
                 registered = held.field_type.name(),
-                "an incoming file has a field with a second type; both are stored, and field::type selects one"
+                "an incoming file has a second type for a field; both are stored, and field::type selects one"
             );
         }
         Ok(())
