@@ -223,7 +223,7 @@ mod tests {
     fn a_body_that_is_given_up_leaves_nothing_and_its_place() {
         let writer = Writer::new(fake(0));
         for _ in 0..2 * TURNS_MAX {
-            push(&mut writer.begin(request("")).expect("a place"), b"a free slot");
+            push(&mut writer.begin(request("")).expect("a free slot"), b"m v=1\nm v=2\nm v=");
         }
         let mut all: Vec<_> =
             (0..TURNS_MAX).map(|_| writer.begin(request("")).expect("a free slot")).collect();

@@ -1,12 +1,13 @@
-//! Points that come late: for windows of time somebody has computed already.
+//! Tracks late points: writes to windows that a continuous query has already computed.
 //!
-//! A continuous query names what it reads and up to where it has read ([`LateWatch`]); the write path notes which windows
-//! before that were written to again, and gives the notes away when it is given newer watches. One per core; ends with
-//! it. Whether a body holds late points is decided once it is stored: whoever moved a watch before reading then either
-//! reads the points or is told of them.
+//! A [`LateWatch`] names a query's source and how far the query has read. Each core records which earlier
+//! windows are written to, and returns those marks when it receives new watches. A body is checked only after
+//! it is stored, so a query that advances its watch before reading either sees the points or gets a mark for
+//! them.
 //!
-//! A node that the leader cannot reach keeps outdated watches while more windows are computed. So a point also
-//! counts as late if its window had ended when it was received. The leader ignores windows that are not due.
+//! A node that the leader cannot reach keeps outdated watches while more windows are computed. So a point
+//! also counts as late if its window had ended when it was received. The leader ignores windows that are not
+//! due.
 
 use std::cell::{Cell, RefCell};
 
@@ -17,10 +18,11 @@ use crate::cores::Cores;
 use crate::cores::request::{LateMark, LateWatch};
 use crate::line_protocol::{Flow, Point, Refusal, Sink};
 
-/// Ranges kept apart. More become one with their nearest neighbour: what is computed again grows, memory does not.
+/// Beyond this many ranges, the two closest are merged. This bounds memory at the cost of extra
+/// recomputation.
 const RANGES_MAX: usize = 256;
 
-/// Ranges of time: apart, ascending, at most [`RANGES_MAX`].
+/// A sorted set of at most [`RANGES_MAX`] disjoint time ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ranges(Vec<TimeRange>);
 
@@ -39,7 +41,7 @@ impl Ranges {
         self.0.is_empty()
     }
 
-    /// Adds a range; those it touches become one with it.
+    /// Adds a range and merges it with any that it overlaps or touches.
     pub fn add(&mut self, range: TimeRange) {
         if range.is_empty() {
             return;
@@ -55,7 +57,7 @@ impl Ranges {
         }
     }
 
-    /// Takes a range away.
+    /// Subtracts a range from the set.
     pub fn remove(&mut self, range: TimeRange) {
         let cut = self.0.iter().flat_map(|known| {
             let before = TimeRange::new(known.start, known.end.min(range.start));
@@ -65,7 +67,7 @@ impl Ranges {
         self.0 = cut.flatten().filter(|range| !range.is_empty()).collect();
     }
 
-    /// Forgets what is before a time.
+    /// Removes everything before `time`.
     pub fn forget_before(&mut self, time: i64) {
         self.remove(TimeRange::new(i64::MIN, time));
     }
@@ -109,16 +111,16 @@ pub async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<
     marks
 }
 
-/// The watches of one core, and what was noted for each.
+/// One core's watches and the ranges recorded for each.
 #[derive(Default)]
 pub struct Late {
     watched: RefCell<Vec<(LateWatch, Ranges)>>,
-    /// Grows with every exchange.
+    /// Incremented by every exchange.
     generation: Cell<u64>,
 }
 
 impl Late {
-    /// Takes over other watches. What was noted for the former ones is theirs to whom their numbers mean something.
+    /// Replaces the watches and returns the marks recorded for the previous ones.
     pub fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
         self.generation.set(self.generation.get() + 1);
         let watches = watches.into_iter().map(|watch| (watch, Ranges::default())).collect();
@@ -133,7 +135,7 @@ impl Late {
         self.watched.borrow().is_empty()
     }
 
-    /// Whether a point of this time may be late for somebody.
+    /// Returns whether a point with timestamp `earliest` may be late for any watch.
     pub fn concerns(&self, database: &str, retention_policy: &str, earliest: i64, now: i64) -> bool {
         self.watched.borrow().iter().any(|(watch, _)| {
             earliest < watch.late_before(now)
@@ -142,13 +144,13 @@ impl Late {
         })
     }
 
-    /// Notes points of a body that is being read a second time.
+    /// Returns a sink that records the late points of a body when it is parsed again.
     pub fn noting<'a>(&'a self, database: &'a str, retention_policy: &'a str, now: i64) -> Noting<'a> {
         Noting { late: self, database, retention_policy, now, generation: 0, shapes: Vec::new() }
     }
 }
 
-/// Notes the late points of one body.
+/// Records the late points of one body.
 pub struct Noting<'a> {
     late: &'a Late,
     database: &'a str,
@@ -156,7 +158,7 @@ pub struct Noting<'a> {
     /// When the body was received, ns.
     now: i64,
     generation: u64,
-    /// By number of the shape in the body: the watches of its measurement, with the range seen last.
+    /// For each shape id, the watches that match its measurement, each with the last range seen.
     shapes: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 

@@ -1,17 +1,18 @@
-//! THE WRITE PATH in one screen: a body of line protocol in, durable points or an exact error out.
+//! The write path, from a line protocol body to durable points or an error.
 //!
-//! 1. the catalogue names the retention policy
-//! 2. `line_protocol` reads the body, a slice at a time, into
-//! 3. the [`router`]: time to shard group (made when missing), hash to shard, one batch per shard
-//! 4. the batches go to the owners of the shards, all at once, and come back durable
-//! 5. what was dropped is told in the words of the lowest line
-//! 6. who wants to know of what was stored is told: late points ([`late`]), copies ([`tap`]); what was refused is kept by
-//!    whoever knows its sender ([`rejects`])
+//! 1. Look up the retention policy in the cluster metadata.
+//! 2. Parse the body in bounded steps with `line_protocol`.
+//! 3. The [`router`] maps each point to a shard group by time and to a shard by hash, and builds one batch
+//!    per shard. Missing shard groups are created.
+//! 4. Send the batches to all shard owners concurrently, and wait until they are durable.
+//! 5. If points were dropped, report the reason for the first such line.
+//! 6. Record late points ([`late`]) and copy points to subscriptions ([`tap`]). The caller, which knows the
+//!    client, records rejected lines ([`rejects`]).
 //!
-//! Points that never were lines ([`Points`]) enter at step 3.
+//! Points from other protocols ([`Points`]) enter at step 3.
 //!
-//! Nothing is written before the whole body is there; the caller sees to that by having it, or hands it over as it comes
-//! in ([`early`]). A body of many megabytes is sent in several rounds, so that its batches never need as much memory again.
+//! Nothing is written until the whole body has arrived. The caller either buffers the body or streams it in
+//! ([`early`]). A large body is sent in several rounds, so that its batches do not double its memory use.
 
 pub mod consistency;
 pub mod early;
@@ -50,30 +51,31 @@ use crate::runtime::settled::settled;
 use router::{Drops, Router};
 use turns::Turns;
 
-/// Where the writes of this server go.
+/// The server's write backend.
 pub type Owners = Replicas<LocalCores>;
 
-/// Bytes read before other tasks get their turn: well under a millisecond, even of lines read the plain way.
+/// Bytes parsed before yielding. This takes well under a millisecond, even on the parser's slow path.
 const SLICE_BYTES: usize = 64 << 10;
-/// As [`SLICE_BYTES`], of points that never were lines.
+/// Points from other protocols that are routed before yielding.
 const SLICE_POINTS: usize = 1_000;
-/// Readers kept for the next bodies of a core.
+/// Sets of write buffers that each core retains for reuse.
 const SPARE_MAX: usize = 4;
 
-/// What the write path needs of the node around it.
+/// The node services that the write path depends on.
 pub trait Backend {
-    /// The catalogue as this core knows it.
+    /// Returns this core's view of the cluster metadata.
     fn catalogue(&self) -> Arc<Data>;
 
-    /// Makes the shard group that holds `timestamp`; [`catalogue`](Self::catalogue) has it when this answers.
+    /// Creates the shard group that contains `timestamp`. On success, [`metadata`](Self::metadata) includes
+    /// it.
     async fn create_shard_group(&self, database: &str, policy: &str, timestamp: i64)
     -> Result<(), MetaError>;
 
-    /// Version and node of a batch made now.
+    /// Issues the version of a new batch: an HLC timestamp and a node.
     fn version(&self) -> (u64, u64);
 
-    /// Writes each batch to the owners of its shard; durable on as many as `consistency` wants when it answers. One result
-    /// per batch, in their order.
+    /// Writes each batch to the owners of its shard, and returns one result per batch, in order. A successful
+    /// batch is durable on as many replicas as `consistency` requires.
     async fn write(
         &self,
         batches: Vec<Routed>,
@@ -84,15 +86,15 @@ pub trait Backend {
     async fn give_way(&self);
 }
 
-/// Where a body goes and how it is to be read.
+/// The destination and parsing options of a write.
 #[derive(Debug, Clone, Copy)]
 pub struct WriteRequest<'a> {
     pub database: &'a str,
-    /// Empty: the default policy.
+    /// Empty selects the default policy.
     pub retention_policy: &'a str,
     pub precision: Precision,
     pub consistency: Consistency,
-    /// Receive time, ns.
+    /// The time of receipt, in nanoseconds.
     pub now: i64,
     /// Accept unsigned numbers (`1u`).
     pub unsigned: bool,
@@ -111,20 +113,20 @@ impl WriteRequest<'_> {
     }
 }
 
-/// What became of a body that was wholly stored.
+/// The result of a fully successful write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Written {
     pub points: u64,
 }
 
-/// What is written.
+/// The input of a write.
 #[derive(Clone, Copy)]
 enum Body<'b> {
     Lines(&'b [u8]),
     Points(&'b Points),
 }
 
-/// Buffers that go from body to body.
+/// Buffers that are reused across writes.
 #[derive(Default)]
 struct Spare {
     scratch: Scratch,
@@ -135,9 +137,9 @@ struct Spare {
 pub struct Writer<B> {
     backend: B,
     spare: RefCell<Vec<Spare>>,
-    /// Bodies that are read while they come in.
+    /// The active streaming writes.
     turns: Turns,
-    /// That names lose their end was logged, and that they are no UTF-8.
+    /// Whether the one-time messages about truncated names and invalid UTF-8 were logged.
     has_told_of_cut: Cell<bool>,
     has_told_of_encoding: Cell<bool>,
     pub late: Late,
@@ -156,7 +158,7 @@ impl<B: Backend> Writer<B> {
         &self.backend
     }
 
-    /// Stores every point of `body` that can be; durable when it answers.
+    /// Stores all valid points of `body`. They are durable on success.
     pub async fn write_lines(&self, request: &WriteRequest<'_>, body: &[u8]) -> Result<Written, WriteError> {
         let mut spare = self.take_spare();
         let result = self.write_with(request, body, &mut spare).await;
@@ -165,7 +167,8 @@ impl<B: Backend> Writer<B> {
         result
     }
 
-    /// As [`write_lines`](Self::write_lines), of points that never were lines; the request's precision does not concern them.
+    /// Stores points from another protocol, like [`write_lines`](Self::write_lines). Ignores the request's
+    /// precision.
     pub async fn write_points(
         &self,
         request: &WriteRequest<'_>,
@@ -174,7 +177,10 @@ impl<B: Backend> Writer<B> {
         if let Some(name) = points.cut_name()
             && !self.has_told_of_cut.replace(true)
         {
-            tracing::info!(name, "names are stored without the backslashes at their end; told once");
+            tracing::info!(
+                name,
+                "removed trailing backslashes from a name; this message is logged only once"
+            );
         }
         let mut spare = self.take_spare();
         let result = self.route(request, points, &mut spare.router).await;
@@ -205,7 +211,8 @@ impl<B: Backend> Writer<B> {
         {
             tracing::info!(
                 series,
-                "names that are no UTF-8 are stored as they come, and shown like this; told once"
+                "a name is not valid UTF-8; it is stored unchanged and displayed as shown here; \
+                 this message is logged only once"
             );
         }
         let mut kept = self.spare.borrow_mut();
@@ -256,7 +263,7 @@ impl<B: Backend> Writer<B> {
         result.and(self.send(request, router).await)
     }
 
-    /// Step 6: reads the body a second time if anybody wants to know of it.
+    /// Parses the body again if late-point watches or subscriptions need its points (step 6).
     async fn tell(&self, request: &WriteRequest<'_>, body: Body<'_>, spare: &mut Spare) {
         if self.late.is_empty() && self.taps.is_empty() {
             return;
@@ -317,7 +324,7 @@ impl<B: Backend> Writer<B> {
         Ok(policy.ok_or_else(|| WriteError::RetentionPolicyNotFound(name.to_owned()))?.clone())
     }
 
-    /// Makes the group the router paused for.
+    /// Creates the shard group that the router is waiting for.
     async fn make_group(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
         let Some(timestamp) = router.missing() else { return Ok(()) };
         let policy = self.policy(request)?;
@@ -332,7 +339,7 @@ impl<B: Backend> Writer<B> {
         Ok(())
     }
 
-    /// Sends what the router holds to its owners, all at once.
+    /// Sends the router's batches to their owners concurrently.
     async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
         let (version, node) = self.backend.version();
         let (batches, lines) = router.take(version, node);
@@ -356,7 +363,7 @@ impl<B: Backend> Writer<B> {
     }
 }
 
-/// What the client is told: drops before bad lines, as InfluxDB does.
+/// Builds the client's result. As in InfluxDB, dropped points take precedence over parse errors.
 fn answer(taken: u64, drops: &Drops, errors: Option<String>) -> Result<Written, WriteError> {
     if let Some(reason) = drops.reason() {
         let reason = reason.to_owned();

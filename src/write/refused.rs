@@ -236,7 +236,8 @@ mod tests {
     fn each_bad_line_gets_its_reason_from_the_text_about_all() {
         let body = b"m v=\nm v=1\n  n,a v=\"x\ny\"  \nm t=1";
         let refused = vec![(0..5, None), (5..11, Some("beyond".to_owned())), (11..27, None)];
-        let errors = "unable to parse 'm v=': missing field value\nunable to parse 'n,a v=\"x\ny\"  ': missing tag value";
+        let errors = "unable to parse 'm v=': missing field value\n\
+            unable to parse 'n,a v=\"x\ny\"  ': missing tag value";
         let lines = told(body, refused, errors);
         let line = |at, text: &str, reason: &str| RefusedLine::new(at, text.as_bytes(), reason.to_owned());
         let want = [

@@ -254,18 +254,12 @@ mod tests {
     #[test]
     fn what_waits_is_bounded_and_only_refusals_are_kept() {
         let rejects = Rejects::default();
-        rejects.note_lines(
-            &request(""),
-            &Ok(Written::default()),
-            b"a successful write must not be queued",
-            || panic!("all is well"),
-        );
-        rejects.note_lines(
-            &request(""),
-            &Err(WriteError::Timeout),
-            b"a timed-out write must not be queued",
-            || panic!("it may be stored"),
-        );
+        rejects.note_lines(&request(""), &Ok(Written::default()), b"m v=1", || {
+            panic!("a successful write must not be queued")
+        });
+        rejects.note_lines(&request(""), &Err(WriteError::Timeout), b"m v=1", || {
+            panic!("a timed-out write must not be queued")
+        });
         assert!(rejects.waiting.is_empty());
         let body = vec![b'x'; 3 * BODY_BYTES_MAX];
         for _ in 0..10 {

@@ -1,19 +1,22 @@
-//! From a batch to all owners of its shard, and when the client is answered.
+//! Replicates batches to all owners of their shards, and decides when to acknowledge the client.
 //!
-//! 1. What this node alone has goes to its cores, as on a single node.
-//! 2. Rows of wrong types are left out ([`types`](super::types)), and so are hopeless [`repeats`].
-//! 3. They get their version: from now on it is known what is on its way to whom, and what nodes lack (`cores/under_way.rs`).
-//! 4. Every owner gets its batches at once, each in a task of its own, so that nobody's delay is another's.
-//! 5. The client is answered when each batch is with as many owners as asked, or as soon as one of them can't be any more.
-//!    The tasks go on.
-//! 6. What an owner did not take is kept for it: its task makes a hint of it. Whatever the client was told, the owners that
-//!    took a batch keep it, and the others get it.
+//! 1. In a single-node cluster, batches go directly to the local cores.
+//! 2. Rows with conflicting field types are dropped ([`types`](super::types)), and retries that cannot
+//!    succeed are rejected ([`repeats`]).
+//! 3. The batches get a version and are tracked as in flight to each owner (`cores/under_way.rs`).
+//! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
+//! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
+//!    The tasks keep running.
+//! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
+//!    owners that accepted a batch keep it, and the others receive it later.
 //!
-//! A request that is too large for an owner is [split](crate::cluster::split). A row that can never fit counts
-//! against every level: its hint is no promise that the owner will accept it.
+//! A request that is too large for an owner is [split](crate::cluster::split). A row that can never fit
+//! counts as a failure at every consistency level, because its hint does not guarantee that the owner will
+//! accept it.
 //!
-//! Owners that only join or leave get every write and count for no level. A batch whose shard was dropped is not acknowledged:
-//! this node may have heard late of it, and the client may mean a database that was made anew.
+//! Joining and leaving owners receive every write but do not count toward the consistency level. A batch
+//! whose shard was dropped is not acknowledged, because this node's metadata may have been stale and the
+//! client may be writing to a recreated database.
 
 mod registrars;
 mod repeats;
@@ -48,32 +51,35 @@ use registrars::Registrars;
 use repeats::Repeats;
 use round::Round;
 
-/// Bytes that may wait for one node; what is more becomes a hint at once. As much as between two cores.
+/// Limit on the bytes in flight to one node, the same as between two cores. Further writes become hints
+/// immediately.
 const NODE_BYTES_MAX: u64 = 32 << 20;
 
-/// A node that is silent for longer gets no shards of new groups: longer than a restart takes.
+/// A node that is unreachable for this long gets no shards in new shard groups. This is longer than a restart
+/// takes.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// How long this node's catalogue may be behind that of an owner, and between two looks at it.
+/// How long to wait for the local metadata to catch up with an owner's.
 const CATALOGUE_WAIT_MAX: Duration = Duration::from_secs(1);
 const CATALOGUE_LOOKS: Duration = Duration::from_millis(5);
 
-/// At [`Consistency::Any`] a hint is made for whoever takes longer than this, and than so many times what it usually does.
+/// At [`Consistency::Any`], a hint is stored once an owner exceeds both this delay and `HINT_DELAY_FACTOR`
+/// times its usual response time.
 const PATIENCE_MIN: Duration = Duration::from_millis(50);
 const PATIENCE_REPLIES: u64 = 8;
 
-/// The same at [`Consistency::Reachable`], for an owner that is not late already.
+/// At [`Consistency::Reachable`], the delay before a hint is stored for an owner that is not already slow.
 const REACHED_MAX: Duration = Duration::from_millis(500);
 
-/// This node's own part in a write.
+/// The local node's role in a replicated write.
 pub trait Local: Backend + Clone + 'static {
-    /// Where is noted what goes to other nodes.
+    /// Returns the tracker of writes that are being replicated.
     fn under_way(&self) -> &UnderWay;
 
-    /// This core's copy of the types; `None`: it is starting or ending.
+    /// Returns this core's field type cache, or `None` during startup and shutdown.
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>>;
 
-    /// Makes a group; `silent` nodes get none of it if enough others are there.
+    /// Creates a shard group. It avoids the `unreachable` nodes if enough others are available.
     async fn make_group(
         &self,
         database: &str,
@@ -82,10 +88,10 @@ pub trait Local: Backend + Clone + 'static {
         silent: Vec<NodeId>,
     ) -> Result<(), MetaError>;
 
-    /// Has another node than the silent ones decide the types of a group's fields.
+    /// Moves a shard group's field type authority to a node that is not in `unreachable`.
     async fn move_registrar(&self, group: ShardGroupId, silent: Vec<NodeId>) -> Result<(), MetaError>;
 
-    /// Decides as the group's registrar.
+    /// Registers fields on this node, as the shard group's type authority.
     async fn register_fields(
         &self,
         nodes: &dyn Nodes,
@@ -94,7 +100,7 @@ pub trait Local: Backend + Clone + 'static {
     ) -> Result<Vec<FieldDefinition>, String>;
 }
 
-/// One core's way to the owners of any shard. Cheap to clone; a cluster of one until [`join`](Self::join).
+/// One core's write coordinator. Cheap to clone. Acts as a single-node cluster until [`join`](Self::join).
 #[derive(Clone)]
 pub struct Replicas<L> {
     local: L,
@@ -102,14 +108,14 @@ pub struct Replicas<L> {
     repeats: Rc<Repeats>,
 }
 
-/// What there is beside this node.
+/// The state needed to write to other nodes.
 pub struct Others {
     pub nodes: Rc<dyn Nodes>,
     pub hints: Rc<dyn Hints>,
     pub runtime: Runtime,
-    /// How long owners may take.
+    /// How long to wait for owners.
     pub write_timeout: Duration,
-    /// What waits for each node.
+    /// The bytes in flight to each node.
     pub waiting: RefCell<BTreeMap<NodeId, Pool>>,
 }
 
@@ -120,7 +126,7 @@ impl Others {
 }
 
 impl Replicas<LocalCores> {
-    /// A node's; alone until it joins others.
+    /// Creates a coordinator that writes only locally until [`join`](Self::join).
     pub fn new(cores: Cores, slices: u32) -> Self {
         Self::alone(LocalCores::new(cores, slices))
     }
@@ -131,12 +137,12 @@ impl<L: Local> Replicas<L> {
         Self { local, others: Rc::default(), repeats: Rc::default() }
     }
 
-    /// From now on other nodes have a part in writes. Once.
+    /// Enables replication to other nodes. Panics if called twice.
     pub fn join(&self, others: Others) {
-        assert!(self.others.set(others).is_ok(), "BUG: a node that joined twice");
+        assert!(self.others.set(others).is_ok(), "BUG: the node joined the cluster twice");
     }
 
-    /// Nodes of which nothing was heard for so long that new groups are made without them.
+    /// Returns the nodes that have been unreachable long enough to be excluded from new shard groups.
     pub fn silent(&self) -> Vec<NodeId> {
         self.others.get().map_or_else(Vec::new, |others| self.silent_for(others, SILENCE_MAX))
     }
@@ -151,17 +157,17 @@ impl<L: Local> Replicas<L> {
         nodes.filter(|node| are_so(*node)).collect()
     }
 
-    /// By node, the least clock of what is kept for it. `None`: that is not known yet.
+    /// Returns the oldest HLC timestamp among the hints for each node, or `None` if that is not known yet.
     pub fn hinted(&self) -> Option<Vec<(NodeId, u64)>> {
         self.others.get()?.hints.oldest()
     }
 
-    /// What nodes lack that is not kept for them any more.
+    /// Returns the writes that nodes are missing and that no longer have hints.
     pub fn gaps(&self) -> GapClocks {
         self.others.get().map_or_else(GapClocks::default, |others| others.hints.gaps())
     }
 
-    /// Keeps the bytes of batches for all other owners of their shards.
+    /// Stores encoded batches as hints for all other owners of their shards.
     pub async fn keep_for_others(
         &self,
         writes: &[(ShardRef, Vec<u8>)],
@@ -183,12 +189,12 @@ impl<L: Local> Replicas<L> {
         Ok(())
     }
 
-    /// What is kept for other nodes, under tags.
+    /// Returns the hinted handoff statistics.
     pub fn statistics(&self) -> Vec<TaggedStats> {
         self.others.get().map_or_else(Vec::new, |others| others.hints.statistics())
     }
 
-    /// The same for the core's own counters.
+    /// Adds the hinted handoff statistics to the core's counters.
     pub fn count(&self, counters: &mut CounterValues) {
         for statistic in self.statistics().into_iter().filter(|statistic| statistic.name == PROCESSOR) {
             for (name, value) in statistic.values {
@@ -231,7 +237,7 @@ impl<L: Local> Replicas<L> {
         let (version, catalogue) = (self.local.version(), self.local.catalogue());
         let mut all_exist = true;
         for routed in &mut sent {
-            // A body may have taken long to come, and its shards have new owners meanwhile.
+            // The shards may have changed owners while the body was arriving.
             all_exist &= routed.follow(&catalogue);
             routed.write.batch.set_version(version);
         }
@@ -260,14 +266,15 @@ impl<L: Local> Replicas<L> {
         results
     }
 
-    /// Brings one owner its batches, or keeps them for it.
+    /// Delivers batches to one owner, and stores hints for those that it does not accept.
     async fn deliver(&self, others: &Others, round: &Round, node: NodeId, batches: Vec<usize>) {
         let is_local = node == others.nodes.this();
         let refused = match is_local {
             true => self.store(round, node, &batches).await,
             false => self.ask(others, round, node, &batches).await,
         };
-        // Where nobody else has it the client hears of the refusal, and nothing is missing anywhere.
+        // If the only owner definitely rejects a batch, the client gets the error and no replica needs a
+        // hint.
         let is_kept = |at: usize, error: &WriteError| {
             round.batches[at].shard().owners.len() > 1
                 || !(is_local || matches!(error, WriteError::TooLarge(_)))
@@ -298,7 +305,8 @@ impl<L: Local> Replicas<L> {
         }
     }
 
-    /// Sends another node its batches; what it did not take. Where it knows of newer owners, it is asked again when this node does.
+    /// Sends batches to another node and returns those that it rejected. If the node reports an ownership
+    /// change, waits for the newer metadata and retries once.
     async fn ask(
         &self,
         others: &Others,
@@ -332,7 +340,7 @@ impl<L: Local> Replicas<L> {
         refused.into_iter().map(|(at, refusal)| (at, refusal.into())).collect()
     }
 
-    /// Writes to this node's cores; what they refused.
+    /// Writes batches to the local cores and returns those that were rejected.
     async fn store(&self, round: &Round, node: NodeId, batches: &[usize]) -> Vec<(usize, WriteError)> {
         let write = async |parts: &[Part<'_>]| {
             let own =
@@ -362,11 +370,11 @@ impl Response for Result<WriteOutcome, WriteError> {
     }
 }
 
-/// Why another node did not take a batch.
+/// The reason that another node rejected a batch.
 enum Refusal {
-    /// The shard has other owners from this index of the catalogue on.
+    /// The shard's owners changed at this metadata index.
     Moved(u64),
-    /// A single row exceeds one of its pools.
+    /// A single row exceeds one of the node's memory pools.
     TooLarge(String),
     Other(String),
 }
@@ -383,14 +391,14 @@ impl Refusal {
 impl From<Refusal> for WriteError {
     fn from(refusal: Refusal) -> Self {
         match refusal {
-            Refusal::Moved(_) => Self::Unreached("the shard moves".to_owned()),
+            Refusal::Moved(_) => Self::Unreached("the shard is moving to another node".to_owned()),
             Refusal::TooLarge(reason) => Self::TooLarge(reason),
             Refusal::Other(reason) => Self::Unreached(reason),
         }
     }
 }
 
-/// Sends another node batches with the epochs of their shards; what it did not take.
+/// Sends batches to another node, each with its shard's epoch, and returns those that it rejected.
 async fn ask(
     others: &Others,
     round: &Round,
@@ -403,12 +411,12 @@ async fn ask(
     };
     let state = others.nodes.state(node);
     if state == NodeState::Silent {
-        return all(format!("node {node} does not answer"));
+        return all(format!("node {node} is unreachable"));
     }
     let bytes: usize = batches.iter().map(|at| round.batches[*at].bytes()).sum();
-    // A write above the limit goes alone, or it could never go.
+    // Cap the reservation, so that a write larger than the limit can still be sent alone.
     let Ok(_waiting) = others.waiting_for(node).try_reserve(NODE_BYTES_MAX.min(bytes as u64)) else {
-        return all(format!("too much waits for node {node}"));
+        return all(format!("too many writes are in flight to node {node}"));
     };
     let mut call = pin!(send(others, round, node, &asked));
     let mut answer = match (round.consistency, state) {
@@ -431,7 +439,7 @@ async fn ask(
         }
         let late = call.await;
         if is_kept {
-            // Whatever became of it: the hint sees to it.
+            // The hint guarantees delivery, whatever the response was.
             return Vec::new();
         }
         answer = Some(late);
@@ -481,7 +489,7 @@ async fn send(
     send_in_parts(asked.iter().map(|(at, _)| &round.batches[*at].write.batch), call).await
 }
 
-/// Keeps batches for a node; durable when it answers.
+/// Stores batches as hints for a node. They are durable on success.
 async fn keep(
     others: &Others,
     round: &Round,
@@ -523,7 +531,8 @@ impl<L: Local> Backend for Replicas<L> {
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         match self.others.get() {
-            // Also what this node alone has: others may write to it as well.
+            // Use this path even for shards that only this node owns, because other nodes may write to them
+            // too.
             Some(others) if self.local.catalogue().nodes.len() > 1 => {
                 self.replicate(others, batches, consistency).await
             }

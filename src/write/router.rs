@@ -1,9 +1,9 @@
-//! Point to shard group (by time), to shard (by hash), to the batch of that shard. Pure: what is missing is asked of the
-//! caller by pausing.
+//! Routes each point to a shard group by time, to a shard by hash, and into that shard's batch. The router
+//! does no I/O; it pauses when it needs the caller to create a shard group.
 //!
-//! A body repeats its series, its shapes and its times. So for each series the router keeps where it stood last
-//! (group, batch, position), and for each batch the last shape: a usual point costs two comparisons and a copy of
-//! its values. One router per body; its memory goes from body to body.
+//! A body repeats its series, shapes and time ranges. The router therefore caches the last location of each
+//! series and the last shape of each batch, so a typical point costs two comparisons and a copy of its
+//! values. A router handles one body at a time and reuses its memory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,43 +17,43 @@ use crate::line_protocol::{Flow, PASSING, Point, Refusal, Sink};
 use crate::meta::data::shard_position;
 use crate::meta::{Data, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
-/// Batches a router holds before the caller should send them: a body may touch any number of groups.
+/// The caller should send the batches at this count, because a body may touch any number of shard groups.
 const BATCHES_MAX: usize = 1_024;
-/// Bytes of all batches after which the caller should send them. A few megabytes share a WAL record well and leave
-/// the mailboxes room for others.
+/// The caller should send the batches at this total size. A few megabytes amortize a WAL record and leave
+/// mailbox capacity for other writes.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// What is told of points that are older than their policy keeps any.
+/// InfluxDB's error for points older than the retention policy allows.
 pub const BEYOND_POLICY: &str = "points beyond retention policy";
 
-/// See the head of this file.
+/// Builds the per-shard batches of one body.
 #[derive(Default)]
 pub struct Router {
     policy: Option<Arc<RetentionPolicyInfo>>,
-    /// Points before this are beyond the policy.
+    /// Points before this time are outside the retention policy.
     oldest_kept: i64,
-    /// The groups met since batches were last taken, in order of appearance.
+    /// The shard groups seen since the batches were last taken, in order of appearance.
     routes: Vec<Route>,
-    /// (start, position in `routes`), by start.
+    /// Each group's start time and index in `routes`, sorted by start time.
     routes_by_start: Vec<(i64, u32)>,
     /// Position in `routes` of the last point's group.
     current: usize,
-    /// Time of the point that has no group yet.
+    /// The timestamp of the point whose shard group does not exist yet.
     missing: Option<i64>,
     /// A group could not be created, so points without one are skipped for the rest of the body.
     skips_missing: bool,
     batches: Vec<Building>,
-    /// Batches in use; those after them are kept for their memory.
+    /// The number of batches in use. The rest are retained for their allocations.
     batch_count: usize,
-    /// By the parser's series number.
+    /// Indexed by the parser's series number.
     places: Vec<Place>,
-    /// Where series stand in batches that are not their last one: (series, batch) to position.
+    /// Maps (series, batch) to the series' position, for batches other than its most recent one.
     elsewhere: HashMap<(u32, u32), u32>,
-    /// Grows whenever the batches are taken, so that places are forgotten.
+    /// Incremented whenever the batches are taken, which invalidates `last_locations`.
     epoch: u32,
     bytes: usize,
     points: u64,
-    /// The least time of all points of the body.
+    /// The earliest timestamp in the body.
     earliest: i64,
     pub drops: Drops,
     /// A batch of this body is stored on some replica, or may be.
@@ -65,26 +65,26 @@ struct Route {
     start: i64,
     end: i64,
     group: Arc<ShardGroupInfo>,
-    /// Per shard its batch plus 1; 0: none yet.
+    /// For each shard, its batch index plus 1, or 0 if it has no batch yet.
     batches: Vec<u32>,
 }
 
-/// A batch under way.
+/// A batch under construction.
 #[derive(Default)]
 struct Building {
-    /// Of its group, in `routes`.
+    /// The index of the batch's shard group in `routes`.
     route: usize,
     /// The shard's position in its group.
     position: usize,
     builder: BatchBuilder,
-    /// Of each row.
+    /// The line number of each row.
     lines: Vec<u32>,
-    /// The last shape and its position, shape plus 1.
+    /// The last shape's id plus 1, and its position in the batch.
     last_shape: (u32, u32),
     shapes: HashMap<u32, u32>,
 }
 
-/// Where a series stood last.
+/// The most recent location of a series.
 #[derive(Clone, Copy, Default)]
 struct Place {
     epoch: u32,
@@ -93,10 +93,10 @@ struct Place {
     position: u32,
 }
 
-/// A finished batch on its way to the owners of its shard.
+/// A finished batch and its destination shard.
 pub struct Routed {
     pub write: ShardWrite,
-    /// As it was when the batch was made, or last followed the catalogue.
+    /// The shard group as of routing, or as of the last `refresh_owners`.
     pub group: Arc<ShardGroupInfo>,
     /// The shard's position in its group.
     position: usize,
@@ -107,7 +107,7 @@ impl Routed {
         &self.group.shards[self.position]
     }
 
-    /// From now on it goes to the owners that this catalogue names. `false`: it has no such shard.
+    /// Updates the shard's owners from `metadata`. Returns `false` if the shard no longer exists.
     pub fn follow(&mut self, catalogue: &Data) -> bool {
         let Some(group) = catalogue.live_group(self.group.id) else { return false };
         let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard) else {
@@ -132,11 +132,11 @@ impl Routed {
     }
 }
 
-/// The line of each row of a batch that was sent.
+/// The line number of each row of a sent batch.
 pub struct RoutedLines(Vec<u32>);
 
 impl Router {
-    /// Begins a body for a policy; `now` in ns decides what is beyond it.
+    /// Starts a new body. `now`, in nanoseconds, determines the retention cutoff.
     pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: i64) {
         self.oldest_kept = policy.oldest_kept(now);
         self.policy = Some(policy);
@@ -149,7 +149,7 @@ impl Router {
         self.may_be_stored = false;
     }
 
-    /// The time for which a group must be made before the paused line can go on.
+    /// Takes the timestamp that needs a new shard group before parsing can resume.
     pub fn missing(&mut self) -> Option<i64> {
         self.missing.take()
     }
@@ -159,27 +159,28 @@ impl Router {
         self.skips_missing = true;
     }
 
-    /// Takes over a newer state of the policy, with the group that was missing.
+    /// Replaces the policy with a newer version that has the missing shard group.
     pub fn renew(&mut self, policy: Arc<RetentionPolicyInfo>) {
         self.policy = Some(policy);
     }
 
-    /// The batches should be sent before more is read.
+    /// Returns whether the batches should be sent before more input is parsed.
     pub fn is_full(&self) -> bool {
         self.bytes >= BATCH_BYTES_MAX || self.batch_count >= BATCHES_MAX
     }
 
-    /// Points taken into batches, from the beginning of the body.
+    /// Returns the number of points routed since the start of the body.
     pub fn points(&self) -> u64 {
         self.points
     }
 
-    /// The least time of the points taken into batches; `None` without any.
+    /// Returns the earliest timestamp of the routed points, if there are any.
     pub fn earliest(&self) -> Option<i64> {
         (self.points > 0).then_some(self.earliest)
     }
 
-    /// Finishes all batches with this version and node; of each, what is needed to understand its outcome.
+    /// Finishes all batches with the given version. Also returns their line numbers, for reporting dropped
+    /// rows.
     pub fn take(&mut self, version: u64, node: u64) -> (Vec<Routed>, Vec<RoutedLines>) {
         let (mut batches, mut lines) =
             (Vec::with_capacity(self.batch_count), Vec::with_capacity(self.batch_count));
@@ -194,7 +195,7 @@ impl Router {
         (batches, lines)
     }
 
-    /// Notes what an owner dropped.
+    /// Records the rows that an owner dropped.
     pub fn note_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
         if let Some((row, reason)) = &outcome.first {
             let line = routed_lines.0.get(*row as usize).copied().unwrap_or(u32::MAX);
@@ -222,7 +223,7 @@ impl Router {
         self.bytes = 0;
     }
 
-    /// The position in `routes` of the group that holds `timestamp`; `None` when there is none yet.
+    /// Returns the index in `routes` of the shard group that contains `timestamp`, if it exists.
     fn route_at(&mut self, timestamp: i64) -> Option<usize> {
         let after = self.routes_by_start.partition_point(|(start, _)| *start <= timestamp);
         if let Some((_, at)) = after.checked_sub(1).map(|before| self.routes_by_start[before])
@@ -241,7 +242,7 @@ impl Router {
         Some(self.routes.len() - 1)
     }
 
-    /// The batch of the current group's shard for `hash`, begun when there is none.
+    /// Returns the batch for `hash` in the current shard group, and starts it if necessary.
     #[inline]
     fn batch_for(&mut self, hash: u64) -> u32 {
         let route = &self.routes[self.current];
@@ -249,7 +250,7 @@ impl Router {
         route.batches[position].checked_sub(1).unwrap_or_else(|| self.begin_batch(position))
     }
 
-    /// Begins the batch of a shard of the current group.
+    /// Starts the batch for a shard of the current shard group.
     #[cold]
     fn begin_batch(&mut self, position: usize) -> u32 {
         let route = &mut self.routes[self.current];
@@ -263,7 +264,8 @@ impl Router {
         self.batch_count as u32 - 1
     }
 
-    /// Adds a series that is not remembered: the batch and its position there. It may stand in a batch more than once.
+    /// Adds an uncached series and returns its batch and position. Such a series may appear in a batch more
+    /// than once.
     #[inline]
     fn pass(&mut self, point: &Point<'_>) -> (u32, u32) {
         let batch = self.batch_for(point.hash);
@@ -271,7 +273,7 @@ impl Router {
         (batch, self.batches[batch as usize].builder.add_series(point.hash, point.key))
     }
 
-    /// Where the point's series stands now, added to its batch when it is not there.
+    /// Returns the location of the point's series, and adds the series to its batch if necessary.
     #[inline(never)]
     fn place(&mut self, point: &Point<'_>) -> Place {
         let series = point.series as usize;
@@ -360,7 +362,7 @@ impl Building {
     }
 }
 
-/// Points that were well-formed and are not stored: how many, and why the one of the lowest line is not.
+/// Counts well-formed points that were dropped, and retains the reason for the first such line.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Drops {
     pub count: u64,
@@ -375,13 +377,13 @@ impl Drops {
         }
     }
 
-    /// The reason of the lowest line; `None` when nothing was dropped.
+    /// Returns the reason for the first dropped line, if any.
     pub fn reason(&self) -> Option<&str> {
         self.first.as_ref().map(|(_, reason)| reason.as_str())
     }
 }
 
-/// An owner's reason in InfluxDB's words.
+/// Formats a drop reason as InfluxDB's error message.
 pub fn describe(reason: &DropReason) -> String {
     struct Conflict<'a>(&'a FieldTypeConflict);
     impl fmt::Display for Conflict<'_> {
@@ -389,7 +391,8 @@ pub fn describe(reason: &DropReason) -> String {
             let FieldTypeConflict { measurement, field, given, existing } = self.0;
             write!(
                 f,
-                "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
+                "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, \
+                 already exists as type {}",
                 String::from_utf8_lossy(field),
                 String::from_utf8_lossy(measurement),
                 given.name(),

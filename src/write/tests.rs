@@ -312,7 +312,8 @@ fn what_was_not_stored_is_told_in_the_words_of_the_lowest_line() {
         &writer,
         "m v=1\nm,t=a bad=1i\nm,t=b bad=1i\nm v=1 1\nm,time=1 v=1",
         400,
-        "partial write: field type conflict: input field \"bad\" on measurement \"m\" is type integer, already exists as type float dropped=4",
+        "partial write: field type conflict: input field \"bad\" on measurement \"m\" is type integer, \
+         already exists as type float dropped=4",
     );
     check_text(
         &writer,

@@ -1,4 +1,4 @@
-//! Asks the node that decides the types of a group's fields, and has another one do it when that one cannot.
+//! Resolves field types through a shard group's type authority, and replaces the authority if it fails.
 
 use std::time::Duration;
 
@@ -11,18 +11,19 @@ use crate::cluster::{Call, NodeState};
 use crate::write::types::Registrar;
 use crate::write::{Backend, Routed, WriteError};
 
-/// Another node decides the types of new fields when the one that does is silent or refuses for longer, and at once when it has ended.
+/// The authority is replaced after it has been unreachable or failing for this long, or immediately if it has
+/// stopped.
 const REGISTRAR_SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// Who decides types is asked again when it has not answered for so long, and when it could not so soon.
+/// The timeout of one request to the authority.
 const DECISION_MAX: Duration = Duration::from_secs(2);
 const DECISION_PAUSE: Duration = Duration::from_millis(20);
 
-/// Whoever decides the types of a group's fields, wherever it is.
+/// A client for a shard group's type authority, which may be local or remote.
 pub struct Registrars<'a, L> {
     pub replicas: &'a Replicas<L>,
     pub others: &'a Others,
-    /// Until when the write waits for somebody who can.
+    /// When the write stops retrying.
     pub end_ns: u64,
 }
 
@@ -33,7 +34,7 @@ impl<L: Local> Registrar for Registrars<'_, L> {
         asked: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
         let runtime = &self.others.runtime;
-        // Who is asked in vain, and since when: its disk may be full, or stand still.
+        // The authority being tried, and since when. It may be reachable but have a full or stalled disk.
         let mut tried = (self.newest(routed), runtime.monotonic_ns());
         loop {
             if routed.is_dropped_in(&self.replicas.catalogue()) {
@@ -76,21 +77,22 @@ impl<L: Local> Registrars<'_, L> {
         passed_over.extend(unable);
         let mut owners = routed.group.shards.iter().flat_map(|shard| &shard.owners);
         if passed_over.contains(&registrar) && owners.any(|owner| !passed_over.contains(&owner.node)) {
-            // Whoever needs an answer sees to it that somebody can give one.
+            // The node that needs the types initiates the failover.
             replicas.local.move_registrar(group, passed_over).await?;
             registrar = self.newest(routed);
         }
         if registrar == this {
             let decided = replicas.local.register_fields(&*others.nodes, group, asked).await;
-            let why_not =
-                |reason| WriteError::Busy(format!("this node decides the types of new fields: {reason}"));
+            let why_not = |reason| {
+                WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
+            };
             return decided.map_err(why_not);
         }
         let away = |reason: String| {
-            WriteError::Busy(format!("node {registrar} decides the types of new fields: {reason}"))
+            WriteError::Busy(format!("failed to register new field types on node {registrar}: {reason}"))
         };
         if others.nodes.state(registrar) == NodeState::Silent {
-            return Err(away("it does not answer".to_owned()));
+            return Err(away("the node is unreachable".to_owned()));
         }
         let body = put_fields(group, asked);
         let answer = others.nodes.call(registrar, Call::RegisterFields, body, DECISION_MAX).await;

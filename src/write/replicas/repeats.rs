@@ -1,5 +1,8 @@
-//! A client that hears 503 sends the same again and again. While owners are away that its level needs, each repeat would be stored
-//! and hinted once more, and the way back grow longer. So a batch that was refused for that goes nowhere while it would be again.
+//! Filters client retries that cannot succeed.
+//!
+//! A client that gets a 503 resends the same batch. While too many owners are down for its consistency level,
+//! every retry would be stored and hinted again, which would prolong recovery. A repeated batch is therefore
+//! rejected without being written until the level can be met.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -9,15 +12,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::cluster::{NodeState, Nodes};
 use crate::write::{Consistency, Routed, WriteError};
 
-/// Batches that a core remembers; then it begins anew.
+/// Limit on the batch hashes per core. The set is cleared when it is full.
 const KNOWN_MAX: usize = 1 << 16;
 
-/// The hashes of batches whose level could not be met when they came.
+/// The hashes of batches whose consistency level could not be met on arrival.
 #[derive(Default)]
 pub struct Repeats(RefCell<HashSet<u64>>);
 
 impl Repeats {
-    /// Refuses a batch that has come before and cannot succeed now either. The batch has no version afterwards.
+    /// Rejects a batch that was seen before and still cannot meet `level`. May clear the batch's version.
     pub fn check(
         &self,
         routed: &mut Routed,
@@ -44,7 +47,7 @@ impl Repeats {
             return Ok(());
         }
         Err(match there {
-            0 => WriteError::Unreached(format!("write failed: node {first} does not answer")),
+            0 => WriteError::Unreached(format!("write failed: node {first} is unreachable")),
             _ => WriteError::too_few_replicas(),
         })
     }

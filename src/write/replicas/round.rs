@@ -1,4 +1,4 @@
-//! Counts the owners that have each batch of a write, until its level is met or cannot be any more.
+//! Counts the acknowledgments of each batch until its consistency level is met or becomes impossible.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,25 +9,25 @@ use tidemark_engine::wait::Signal;
 use crate::meta::Data;
 use crate::write::{Consistency, Routed, WriteError};
 
-/// Batches on their way, and how many owners have each.
+/// The in-flight batches of a write and their acknowledgments.
 pub struct Round {
     pub batches: Vec<Routed>,
     pub consistency: Consistency,
     progress: RefCell<Vec<Progress>>,
-    /// Raised with every answer.
+    /// Raised on every response.
     pub changed: Signal,
 }
 
-/// Of one batch; owners that count for no level are left out.
+/// The state of one batch. Only owners that count toward the consistency level are included.
 struct Progress {
     wanted: usize,
     taken: usize,
     open: usize,
-    /// Owners that may accept it, now or on a retry.
+    /// Owners that may accept the batch, now or on a retry.
     able: usize,
-    /// Why the first of those refused it. Once they are too few for the level, why the last other owner did.
+    /// The first error from an eligible owner, or the size error that left too few owners eligible.
     refusal: Option<WriteError>,
-    /// Its shard is gone: whoever took it has not heard of that yet.
+    /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
     is_dropped: bool,
 }
 
@@ -44,10 +44,10 @@ impl Progress {
         match &self.refusal {
             _ if self.is_dropped => WriteError::shard_dropped(),
             Some(error @ WriteError::TooLarge(_)) => error.clone(),
-            // Some have it, or will have.
+            // Some owners have stored the batch, or still may.
             _ if self.taken + self.open > 0 => WriteError::too_few_replicas(),
             Some(WriteError::Unreached(reason)) => WriteError::Unreached(format!("write failed: {reason}")),
-            // This node's own words, as of a single one.
+            // Return a local error unchanged, as a single node would.
             Some(refusal) => refusal.clone(),
             None => WriteError::Unreached("write failed".to_owned()),
         }
@@ -65,7 +65,7 @@ impl Round {
         Self { batches, consistency, progress, changed: Signal::new() }
     }
 
-    /// Positions of the batches of every owner.
+    /// Returns the indexes of the batches for each owner.
     pub fn by_node(&self) -> BTreeMap<NodeId, Vec<usize>> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, routed) in self.batches.iter().enumerate() {
@@ -98,7 +98,7 @@ impl Round {
         self.changed.raise();
     }
 
-    /// Gives up the batches whose shards this catalogue does not have.
+    /// Fails the batches whose shards are no longer in `metadata`.
     pub fn follow(&self, catalogue: &Data) {
         let gone = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(catalogue));
         gone.for_each(|(at, _)| self.dropped(at));
@@ -120,7 +120,8 @@ impl Round {
         progress.iter().all(is_done) || progress.iter().any(Progress::is_lost)
     }
 
-    /// Of each batch that too few owners have. One that nobody can have any more speaks for those still under way.
+    /// Returns an error for each batch that has not met the level. If one batch has failed, those still in
+    /// flight get its error instead of a timeout.
     pub fn errors(&self) -> Vec<Option<WriteError>> {
         let progress = self.progress.borrow();
         let lost = progress.iter().find(|progress| progress.is_lost()).map(Progress::error);

@@ -1,4 +1,4 @@
-//! Writes to owners that are there, gone, frozen or full, over a cluster made of plain values.
+//! Tests of replication to healthy, unreachable, hung and full owners in a mock cluster.
 
 use std::collections::BTreeMap;
 
@@ -21,30 +21,30 @@ use crate::write::{WriteRequest, Writer, Written};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a node behaves.
+/// The simulated condition of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Is {
     Up,
-    /// Known to be gone.
+    /// Unreachable for a long time.
     Silent,
-    /// Gone for a second.
+    /// Unreachable for one second.
     Quiet,
-    /// Nobody listens there any more.
+    /// The process has exited.
     Ended,
-    /// Takes calls and never answers.
+    /// Accepts RPCs but never responds.
     Frozen,
     Full,
-    /// No write fits its pools.
+    /// Rejects every write as too large.
     Small,
 }
 
-/// The nodes 1 to 3; this is node 1.
+/// A cluster of nodes 1 to 3. Node 1 is the coordinator.
 struct Cluster {
     runtime: Runtime,
     are: RefCell<BTreeMap<u64, Is>>,
-    /// (node, field types of its rows in order), of each batch.
+    /// The node and the rows' field types of each stored batch.
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
-    /// Of whom a batch was kept for.
+    /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
     decided: RefCell<FieldTypes>,
     data: RefCell<Arc<Data>>,
@@ -60,7 +60,7 @@ impl Cluster {
     }
 
     fn store(&self, node: u64, batch: &tidemark_engine::model::Batch) {
-        assert!(batch.is_checked(), "an owner takes all of a batch");
+        assert!(batch.is_checked(), "batches must be type-checked before they are sent");
         let rows = batch
             .rows()
             .flat_map(|row| batch.shape(row.shape).fields().map(|(kind, _)| kind).collect::<Vec<_>>());
@@ -116,7 +116,7 @@ impl Nodes for Node {
             let mut answer = Vec::new();
             if call == Call::RegisterFields {
                 let (group, asked): (ShardGroupId, Vec<FieldDefinition>) =
-                    coded::whole(&body).expect("a question");
+                    coded::whole(&body).expect("a valid request");
                 let mut types = cluster.decided.borrow_mut();
                 let (decided, new) = types.decide(group, &asked);
                 types.learn(group, &new);
@@ -173,7 +173,7 @@ impl Hints for Node {
     }
 
     fn note_unkept(&self, _: NodeId, _: Vec<Gap>) -> LocalFuture<()> {
-        unreachable!("all hints are kept here")
+        unreachable!("storing a hint never fails in these tests")
     }
 
     fn room(&self) -> LocalFuture<()> {
@@ -250,7 +250,7 @@ impl Local for Node {
     }
 }
 
-/// A database with one shard for all time, on these nodes; its types are decided by `registrar`.
+/// Returns metadata with one shard that covers all time, with the given owners and type authority.
 fn catalogue(owners: &[(u64, OwnerState)], registrar: u64) -> Arc<Data> {
     let owner =
         |(node, state): &(u64, OwnerState)| ShardOwner { node: NodeId(*node), slot: 0, state: *state };
@@ -294,7 +294,7 @@ fn catalogue(owners: &[(u64, OwnerState)], registrar: u64) -> Arc<Data> {
     Arc::new(Data { nodes, databases: vec![Arc::new(database)], ..Data::default() })
 }
 
-/// Everything that happened, after all that was under way has ended.
+/// The outcome of a write, after all its background work has finished.
 struct Seen {
     cluster: Rc<Cluster>,
     result: Result<Written, String>,
@@ -350,10 +350,10 @@ fn serving(nodes: &[u64]) -> Arc<Data> {
 
 const LEVELS: [Consistency; 4] = [Consistency::Any, Consistency::One, Consistency::Quorum, Consistency::All];
 
-/// Which nodes own the shard, which of them are gone, and what is answered at any, one, quorum, all.
+/// Each case lists the owners, the unreachable nodes, and the expected errors at any, one, quorum and all.
 #[test]
 fn a_level_counts_owners_and_what_they_did_not_take_is_kept_for_them() {
-    let failed = "write failed: node 3 does not answer";
+    let failed = "write failed: node 3 is unreachable";
     let few = "write failed: too few replicas responded for the consistency level";
     let check = |owners: &[u64], gone: &[u64], wanted: [&str; 4]| {
         for (level, wanted) in LEVELS.into_iter().zip(wanted) {
@@ -366,7 +366,11 @@ fn a_level_counts_owners_and_what_they_did_not_take_is_kept_for_them() {
             assert_eq!(seen.status, if wanted.is_empty() { 204 } else { 503 });
             assert!(seen.took < Duration::from_millis(10), "{:?}", seen.took);
             let left: Vec<u64> = owners.iter().copied().filter(|node| !gone.contains(node)).collect();
-            assert_eq!(seen.cluster.holders(), left, "whatever the client is told");
+            assert_eq!(
+                seen.cluster.holders(),
+                left,
+                "reachable owners must store the write even if it fails"
+            );
             let mut hinted = seen.cluster.hinted.borrow().clone();
             hinted.sort_unstable();
             assert_eq!(hinted, gone);
@@ -391,7 +395,7 @@ fn a_frozen_owner_delays_no_level_that_can_do_without_it() {
         assert!(seen.took <= Duration::from_millis(took_max), "{level:?} took {:?}", seen.took);
         assert_eq!(*seen.cluster.hinted.borrow(), [3], "{level:?}");
     }
-    // A hint is enough where nobody else has it.
+    // At `any`, a hint is enough even if the only owner is hung.
     let seen =
         write_to(catalogue(&[(3, OwnerState::Serving)], 1), &[(3, Is::Frozen)], Consistency::Any, "m v=1 1");
     assert_eq!(seen.result, Ok(Written { points: 1 }));
@@ -409,7 +413,7 @@ fn an_owner_without_room_gets_it_later_be_it_this_node() {
     let alone = catalogue(&[(1, OwnerState::Serving)], 2);
     let seen = write_to(alone, &[(1, Is::Full)], Consistency::One, "m v=1 1");
     assert_eq!((seen.status, seen.result), (503, Err("write pool is full".to_owned())));
-    assert!(seen.cluster.hinted.borrow().is_empty(), "the client has it still, and nobody else lacks it");
+    assert!(seen.cluster.hinted.borrow().is_empty(), "a write rejected by its only owner needs no hint");
 }
 
 #[test]
@@ -437,15 +441,15 @@ fn owners_that_join_or_leave_get_the_write_and_count_for_no_level() {
         assert_eq!(seen.result, Ok(Written { points: 1 }));
         assert_eq!((seen.cluster.holders(), seen.cluster.hinted.borrow().clone()), (vec![1], vec![2]));
     }
-    // Until its successor has everything, one that leaves is as good as any.
+    // A leaving owner still counts until its successor has all the data.
     let owners = catalogue(&[(2, OwnerState::Leaving), (3, OwnerState::Joining)], 1);
     assert!(write_to(owners, &[(2, Is::Silent)], Consistency::One, "m v=1 1").result.is_err());
 }
 
 #[test]
 fn rows_of_another_type_never_leave_the_node_and_are_told_at_every_level() {
-    let conflict = "partial write: field type conflict: input field \"v\" on measurement \"m\" is type integer, \
-        already exists as type float dropped=1";
+    let conflict = "partial write: field type conflict: input field \"v\" on measurement \"m\" is type \
+        integer, already exists as type float dropped=1";
     for level in LEVELS {
         let seen = write_to(serving(&[1, 2, 3]), &[], level, "m v=1 1\nm v=2i 2\nm v=3 3");
         assert_eq!((seen.status, seen.result), (400, Err(conflict.to_owned())), "{level:?}");
@@ -459,14 +463,14 @@ fn rows_of_another_type_never_leave_the_node_and_are_told_at_every_level() {
 fn new_fields_wait_for_whoever_decides_their_types_and_then_somebody_else_does() {
     let seen = write_to(serving(&[1, 3]), &[(2, Is::Quiet)], Consistency::One, "m v=1 1");
     assert_eq!(seen.result, Ok(Written { points: 1 }));
-    assert_eq!(seen.took.as_secs(), 3, "it may be back in a moment");
+    assert_eq!(seen.took.as_secs(), 3, "failover must wait in case the node recovers");
 
     let seen = write_to(serving(&[2]), &[(2, Is::Quiet)], Consistency::One, "m v=1 1");
-    let told = "node 2 decides the types of new fields: it does not answer";
+    let told = "failed to register new field types on node 2: the node is unreachable";
     assert_eq!(
         (seen.status, seen.result),
         (503, Err(told.to_owned())),
-        "nobody else has a part in the group"
+        "no other node owns a shard of the group"
     );
     assert!(seen.cluster.stored.borrow().is_empty() && seen.cluster.hinted.borrow().is_empty());
 
