@@ -1,19 +1,19 @@
-//! Continuous queries: each computes its windows as they end, and again when points came into them late.
+//! Runs continuous queries. Each window is computed when it ends, and again if it receives late points.
 //!
-//! They run on core 0 of the leader. A round, every `run-interval`:
+//! The service runs on core 0 of the leader. Every `run-interval`, it performs a round:
 //!
-//! 1. which queries are due, and over which windows ([`schedule`])
-//! 2. every core of every node gets the watches that hold from now on, and tells of late points met by the
-//!    former ones ([`other_nodes`])
-//! 3. the due queries run, newest windows first, a bounded number at a time; a due query takes the windows of its late
-//!    points along, and what failed before
-//! 4. how far each has come goes into the catalogue, so that a restart goes on from there
+//! 1. Determine which queries are due, and for which windows ([`schedule`]).
+//! 2. Send new watches to every core of every node, and collect the late points that the previous watches
+//!    recorded ([`other_nodes`]).
+//! 3. Run the due queries, newest windows first, in bounded batches. A due query also covers its windows with
+//!    late points and those that failed earlier.
+//! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart.
 //!
 //! Recomputing a window replaces its result with that of the points that remain. So outside the schedule a
 //! window is computed only if it received a late point, and never if part of its source may have expired.
 //!
-//! What a kill takes along: late points of the round that was not noted yet, and those that come in the moments before
-//! the first round after the start. Nothing of regular windows.
+//! A crash can miss late points that were not persisted yet, and those that arrive before the first round
+//! after startup. It never skips a scheduled window.
 
 mod other_nodes;
 pub mod schedule;
@@ -34,64 +34,65 @@ use crate::write::{Consistency, Owners, WriteRequest, Writer};
 use other_nodes::OtherNodes;
 use schedule::Definition;
 
-/// Windows one statement computes: a long catch-up neither fills the query pool nor keeps others waiting.
+/// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
+/// queries.
 const WINDOWS_MAX: i64 = 1_000;
 
-/// Statements of one query in a round; what is left comes with the next one.
+/// Limit on the statements per query and round. The next round continues the work.
 const STATEMENTS_MAX: usize = 20;
 
-/// Windows that are made up for after a pause. More are given up: a week of minutes is kept.
+/// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
 const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
 
-/// Bytes of an error that are kept, to be shown.
+/// Stored error messages are truncated to this length.
 const ERROR_BYTES_MAX: usize = 512;
 
-/// As the catalogue has it: no last run.
+/// The `last_run` value in the metadata for a query that has never run.
 const NEVER: i64 = i64::MIN;
 
-/// A wish from outside to run queries now.
+/// An external request to run continuous queries immediately.
 pub struct RunRequest {
-    /// Empty: all.
+    /// Empty matches all databases.
     pub database: String,
-    /// Empty: all.
+    /// Empty matches all queries.
     pub name: String,
-    /// What to take for now, ns.
+    /// The time to use as the current time, in nanoseconds.
     pub time: i64,
     pub done: flume::Sender<Result<(), String>>,
 }
 
-/// `[continuous_queries]`.
+/// The `[continuous_queries]` configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub run_interval: Duration,
     pub log_enabled: bool,
-    /// Where `cq_query` statistics go, if anywhere.
+    /// The database for `cq_query` statistics, if they are enabled.
     pub statistics_database: Option<String>,
 }
 
-/// Tells whoever wishes them to run that another node does that.
+/// Rejects all run requests. Used while this node is not the leader.
 pub async fn refuse(requests: flume::Receiver<RunRequest>) {
     while let Ok(request) = requests.recv_async().await {
-        let _ = request.done.send(Err("continuous queries run on the node that leads".to_owned()));
+        let _ = request.done.send(Err("continuous queries run only on the leader".to_owned()));
     }
 }
 
 type Key = (DatabaseId, String);
 
-/// What is known of one query.
+/// The progress of one continuous query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Progress {
     last_run: Option<i64>,
     due_again: Ranges,
-    /// The part of `due_again` that the schedule asked for. It is computed even if it has begun to expire, as
-    /// every window has that is as long as the retention period. Not persisted.
+    /// The part of `pending` that the schedule requested. It is computed even if it has begun to expire,
+    /// which is true of every window as long as the retention period. Not persisted.
     scheduled: Ranges,
     error: String,
-    /// There was too much for one round.
+    /// Whether the last round left work unfinished.
     goes_on: bool,
 }
 
-/// One query of a round.
+/// One continuous query within a round.
 struct Job {
     key: Key,
     database: String,
@@ -105,12 +106,12 @@ pub struct Service {
     pub writer: std::rc::Rc<Writer<Owners>>,
     pub settings: Settings,
     progress: BTreeMap<Key, Progress>,
-    /// By key: the text, and what was read from it.
+    /// Each query's text and its parsed definition.
     definitions: BTreeMap<Key, (String, Definition)>,
     /// Some core may hold watches, possibly those of a former leader.
     is_watching: bool,
     other_nodes: OtherNodes,
-    /// When the last round by itself was, if there was one: what is new now came into being after it.
+    /// The time of the last scheduled round. Any query that is new now was created after it.
     rounded_at: Option<i64>,
 }
 
@@ -145,10 +146,10 @@ impl Service {
         }
     }
 
-    /// Runs until the core ends. What it computes is a query; that it waits is none.
+    /// Runs until the core shuts down. Rounds run at query priority, but the wait between them does not.
     pub async fn run(mut self, requests: flume::Receiver<RunRequest>) {
         let runtime = self.cores.runtime().clone();
-        // At once, so that the cores know what is late.
+        // Run the first round immediately, so that the cores get their watches.
         let mut asked = None;
         loop {
             if asked.is_some() || !self.is_unused() {
@@ -165,13 +166,13 @@ impl Service {
                 }
                 Ok(None)
             };
-            // Who asks lives as long as the core.
+            // The sender lives as long as the core.
             let Ok(next) = futures_lite::future::or(request, waited).await else { return };
             asked = next;
         }
     }
 
-    /// Without any continuous query, and none left to be forgotten.
+    /// Returns whether there are no continuous queries and no leftover state to clean up.
     fn is_unused(&self) -> bool {
         let data = self.cores.view().current();
         data.databases.iter().all(|database| database.continuous_queries.is_empty())
@@ -180,7 +181,7 @@ impl Service {
             && !self.is_watching
     }
 
-    /// What was asked for, or a round.
+    /// Serves `run_request` if there is one, and otherwise runs a scheduled round.
     async fn turn(mut self, asked: Option<RunRequest>) -> Self {
         match asked {
             Some(request) => {
@@ -192,7 +193,7 @@ impl Service {
         self
     }
 
-    /// Has the queries of a request run, whether they are due or not.
+    /// Runs the queries that match `request`, even if they are not due.
     async fn run_now(&mut self, request: &RunRequest) -> Result<(), String> {
         let data = self.cores.view().current();
         if !request.database.is_empty() && data.database(&request.database).is_none() {
@@ -212,13 +213,13 @@ impl Service {
         Ok(())
     }
 
-    /// One round at this time.
+    /// Runs a scheduled round.
     async fn round(&mut self, now: i64) {
         self.compute(now).await;
         self.rounded_at = Some(now);
     }
 
-    /// Steps 1 to 4.
+    /// Performs steps 1 to 4 of a round.
     async fn compute(&mut self, now: i64) {
         let data = self.cores.view().current();
         let before = self.progress.clone();
@@ -235,7 +236,8 @@ impl Service {
         self.note(&before).await;
     }
 
-    /// Steps 1: what there is, and what is due. A query that cannot be read has failed.
+    /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
+    /// failed.
     fn jobs(&mut self, data: &Data, now: i64) -> Vec<Job> {
         let mut jobs = Vec::new();
         for database in &data.databases {
@@ -252,7 +254,7 @@ impl Service {
                 let definition = match read {
                     Ok(definition) => definition,
                     Err(error) => {
-                        // Told once, not in every round.
+                        // Report the error once, not in every round.
                         if progress.error != error {
                             self.failed(&key, &database.name, error);
                         }
@@ -284,7 +286,7 @@ impl Service {
         jobs
     }
 
-    /// Step 2.
+    /// Installs new watches and collects late points (step 2).
     async fn exchange_late(&mut self, data: &Data, jobs: &[Job]) {
         let mut watches = Vec::new();
         for job in jobs {
@@ -317,10 +319,10 @@ impl Service {
         }
     }
 
-    /// Step 3 for one query.
+    /// Computes the pending windows of one query (step 3).
     async fn work(&mut self, job: &Job, now: i64) {
         let Some(progress) = self.progress.get_mut(&job.key) else { return };
-        // A mark is of equal pieces of time, windows may not be.
+        // Marks have a fixed length, but windows may not, so widen them to whole windows.
         let widened: Vec<_> =
             progress.due_again.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
         progress.due_again = Ranges::new(&widened);
@@ -374,14 +376,14 @@ impl Service {
                 end = range.end,
                 written,
                 took_ms = took_ns / 1_000_000,
-                "continuous query done"
+                "finished continuous query"
             );
         }
         self.keep_statistics(job, range, written, took_ns).await;
         Ok(())
     }
 
-    /// `query-stats-enabled`.
+    /// Writes a `cq_query` point if `query-stats-enabled` is set.
     async fn keep_statistics(&self, job: &Job, range: TimeRange, written: u64, took_ns: u64) {
         let Some(database) = &self.settings.statistics_database else { return };
         let now = self.cores.runtime().wall_ns();
@@ -405,12 +407,12 @@ impl Service {
             validate_keys: false,
         };
         if let Err(error) = self.writer.write_lines(&request, &line).await {
-            tracing::warn!(%error, database, "statistics of a continuous query are lost");
+            tracing::warn!(%error, database, "failed to store continuous query statistics");
         }
     }
 
     fn failed(&mut self, key: &Key, database: &str, error: String) {
-        tracing::warn!(name = %key.1, database, %error, "a continuous query failed");
+        tracing::warn!(name = %key.1, database, %error, "continuous query failed");
         counters::add(&self.cores.counters().continuous_queries_failed, 1);
         if let Some(progress) = self.progress.get_mut(key) {
             progress.error = error;
@@ -422,7 +424,7 @@ impl Service {
         }
     }
 
-    /// Step 4: what has changed since `before`.
+    /// Persists the progress that has changed since `before` (step 4).
     async fn note(&self, before: &BTreeMap<Key, Progress>) {
         let changed = self.progress.iter().filter(|(key, progress)| before.get(*key) != Some(progress));
         let runs: Vec<_> = changed
@@ -438,13 +440,13 @@ impl Service {
             return;
         }
         if let Err(error) = self.cores.propose(Command::NoteContinuousQueryRuns { runs }).await {
-            tracing::warn!(%error, "how far continuous queries have come is not noted");
+            tracing::warn!(%error, "failed to persist continuous query progress");
         }
     }
 }
 
-/// Returns the number of a query's watches. It is the same in every round and on every leader, so that a mark
-/// can be understood however late it arrives. A collision only causes needless recomputation.
+/// Returns the id of a query's watches. It is the same in every round and on every leader, so that a mark can
+/// be matched however late it arrives. A collision only causes needless recomputation.
 fn watch_number((database, name): &Key) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }
@@ -468,12 +470,12 @@ fn forget_expired(ranges: &mut Ranges, definition: &Definition, data: &Data, now
     }
 }
 
-/// Whether a query means something else every time it is read.
+/// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.
 fn is_fleeting(text: &str) -> bool {
     text.contains("now()")
 }
 
-/// What is made up for of a range.
+/// Limits `range` to the newest [`CATCH_UP_WINDOWS_MAX`] windows.
 fn catch_up(definition: &Definition, range: TimeRange, name: &str) -> TimeRange {
     let kept = definition.newest_part(range, CATCH_UP_WINDOWS_MAX);
     if kept != range {
@@ -481,13 +483,13 @@ fn catch_up(definition: &Definition, range: TimeRange, name: &str) -> TimeRange 
             name,
             from = range.start,
             to = kept.start,
-            "windows of a continuous query are given up: too many were missed"
+            "continuous query missed too many windows; skipping the oldest"
         );
     }
     kept
 }
 
-/// The number in the answer to a SELECT INTO.
+/// Extracts the number of written points from the result of a `SELECT INTO`.
 fn points_written(answer: &Collected) -> u64 {
     let written =
         answer.series.first().and_then(|series| series.values.get(1)).filter(|cells| !cells.is_empty());

@@ -1,10 +1,10 @@
-//! Late points that other nodes received.
+//! Collects the late points that other nodes received.
 //!
-//! The node that receives a write records its late points. Every round, the leader sends each other node the
-//! new watches and collects what the old ones recorded, before it runs any query. A node that misses rounds
-//! goes on recording, and hands its records over when it responds again.
+//! The node that receives a write records its late points. Every round, before it runs any query, the leader
+//! sends each other node the new watches and collects what the old ones recorded. A node that misses rounds
+//! keeps recording, and returns its marks when it responds again.
 //!
-//! A node of a release without this request rejects it. Its late points are not recomputed.
+//! A node on an older release rejects this request. Its late points are not recomputed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::statement::running::Question;
 /// How long a round waits for a node. A later response is used by a later round.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How long a request stays open. The node has handed its marks over, so they are lost with the response.
+/// The RPC timeout. The node clears its marks when it responds, so a lost response loses them.
 const CALL_MAX: Duration = Duration::from_secs(60);
 
 /// The leader's state for every other node.

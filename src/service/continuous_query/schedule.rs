@@ -1,12 +1,12 @@
-//! When a continuous query runs, and over which windows: pure functions of its definition and of time.
+//! Computes when a continuous query runs, and over which windows, from its definition and the time.
 //!
 //!     last run        next run = last run + EVERY
 //!        |               |        now
 //!     ---+---+---+---+---+----+---|--->
 //!            [ the next run's range )
 //!
-//! A run that is due computes every window from `FOR` before the next run up to now, so runs that were missed are made up
-//! for by the next one. Windows before the next run's range are settled: points that come into them are late.
+//! A due run computes every window from `FOR` before the next run up to now, so it also covers missed runs.
+//! Windows before the next run's range are closed, and points written to them are late.
 
 use std::sync::Arc;
 
@@ -24,31 +24,31 @@ use crate::time_zone::Zone;
 /// Every time zone differs from UTC by a multiple of 15 minutes.
 const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
 
-/// A continuous query, read from its text.
+/// A parsed continuous query.
 #[derive(Debug, Clone)]
 pub struct Definition {
     select: SelectStatement,
-    /// GROUP BY time.
+    /// The `GROUP BY time` windows.
     windows: Windows,
     interval: i64,
-    /// RESAMPLE EVERY, or the interval.
+    /// The run schedule: `RESAMPLE EVERY`, or the window interval by default.
     runs: Windows,
     every: i64,
-    /// RESAMPLE FOR, or what a run has to look back at least.
+    /// `RESAMPLE FOR`, or by default the longer of the window interval and the run interval.
     look_back: i64,
 }
 
-/// What a continuous query reads.
+/// A source that a continuous query reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadSource {
     pub database: String,
     pub retention_policy: String,
-    /// `None`: chosen by a regular expression.
+    /// `None` if the source is a regular expression.
     pub measurement: Option<Vec<u8>>,
 }
 
 impl Definition {
-    /// Reads a stored query; `now` in ns is what offsets may refer to.
+    /// Parses a stored query. Offsets that use `now()` are resolved against `now`, in nanoseconds.
     pub fn read(info: &ContinuousQueryInfo, now: i64) -> Result<Self, String> {
         let statement = parse_statement(&info.query).map_err(|error| error.to_string())?;
         let Statement::CreateContinuousQuery(create) = statement else {
@@ -71,8 +71,8 @@ impl Definition {
         Ok(Self { windows: windows(interval), runs: windows(every), select, interval, every, look_back })
     }
 
-    /// The time of the run that is due, if one is. Without a last run, or with one that the clock has fallen behind, that
-    /// is now.
+    /// Returns the time of the due run, if any. Returns `now` if the query has never run or the clock has
+    /// moved back before its last run.
     pub fn due(&self, last_run: Option<i64>, now: i64) -> Option<i64> {
         match last_run {
             Some(last) if last <= now => Some(self.run_after(last)).filter(|next| *next <= now),
@@ -80,24 +80,24 @@ impl Definition {
         }
     }
 
-    /// The time of the first run of a query that came into being between these times. A window that was running then may
-    /// have ended by now, and its points were written under this query's eyes: it is computed too.
+    /// Returns the first run time of a query created between `created_after` and `now`. The run includes a
+    /// window that was open at creation and has ended since.
     pub fn first_run(&self, created_after: i64, now: i64) -> i64 {
         created_after.clamp(now.saturating_sub(self.interval), now)
     }
 
-    /// What a run computes, if anything.
+    /// Returns the time range that a run computes, which may be empty.
     pub fn range(&self, run: i64, now: i64) -> TimeRange {
         let end = now.saturating_add(self.interval - self.every.min(self.interval));
         TimeRange::new(self.range_start(run), self.windows.start_of(end))
     }
 
-    /// What is the last run from now on.
+    /// Returns the `last_run` value to record for a run at `now`.
     pub fn last_run(&self, now: i64) -> i64 {
         self.runs.start_of(now)
     }
 
-    /// Points before this come into windows that no later run will look at by itself.
+    /// Returns the time before which no future scheduled run computes any window.
     pub fn settled_before(&self, last_run: i64) -> i64 {
         self.range_start(self.run_after(last_run))
     }
@@ -110,7 +110,7 @@ impl Definition {
         self.windows.start_of(run.saturating_add(self.interval - self.look_back - 1))
     }
 
-    /// The whole windows around a range.
+    /// Widens `range` to window boundaries.
     pub fn widen(&self, range: TimeRange) -> TimeRange {
         TimeRange::new(self.windows.start_of(range.start), self.windows.bounds(range.end - 1).1)
     }
@@ -124,7 +124,7 @@ impl Definition {
         windows
     }
 
-    /// Returns a length that divides the distance between any two window boundaries, ns.
+    /// Returns a length in nanoseconds that divides the distance between any two window boundaries.
     pub fn grain(&self) -> i64 {
         // Euclid's algorithm. Daylight saving time changes the length of some windows.
         let (mut grain, mut rest) =
@@ -135,14 +135,14 @@ impl Definition {
         grain
     }
 
-    /// The last whole windows of a range, `windows_max` at most.
+    /// Returns the newest windows of `range`, at most `windows_max`.
     pub fn newest_part(&self, range: TimeRange, windows_max: i64) -> TimeRange {
         let span = self.interval.saturating_mul(windows_max);
         let start = self.windows.start_of(range.end.saturating_sub(span));
         TimeRange::new(start.max(range.start), range.end)
     }
 
-    /// The SELECT over these times alone.
+    /// Returns the `SELECT` with its time condition replaced by `range`.
     pub fn select_over(&self, range: TimeRange, now: i64) -> Result<Statement, String> {
         let mut select = self.select.clone();
         let clock = Clock { now, zone: self.windows.zone };
@@ -162,7 +162,8 @@ impl Definition {
         Ok(Statement::Select(Box::new(select)))
     }
 
-    /// What it reads, in whole names. Empty when it reads what it writes: its own points would be late for ever.
+    /// Returns the fully qualified sources. Returns none if the query reads its own target, because its
+    /// output would trigger recomputation forever.
     pub fn sources(&self) -> Vec<ReadSource> {
         let mut sources = Vec::new();
         collect(&self.select, &mut sources);
@@ -185,7 +186,7 @@ fn windows_of(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
     Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME }
 }
 
-/// Returns an upper bound on how many windows before its own a result reads. A transformation of an aggregate,
+/// Returns a bound on how many windows before its own a result reads. A transformation of an aggregate,
 /// such as `derivative(mean(v))`, reads one.
 fn earlier_windows_read(select: &SelectStatement) -> usize {
     let of_fields = select.fields.iter().map(|field| {
@@ -238,7 +239,7 @@ mod tests {
         Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query")
     }
 
-    /// In minutes: the due run's range and the last run after it.
+    /// Checks the due run's range and the new `last_run`. `now` is in seconds; other times are in minutes.
     fn check(query: &Definition, last_run: Option<i64>, now: i64, want: Option<(i64, i64, i64)>) {
         let now = now * SECOND;
         let run = query.due(last_run.map(|minutes| minutes * MINUTE), now);
@@ -257,9 +258,9 @@ mod tests {
         check(&query, Some(60), 70 * 60 - 1, None);
         check(&query, Some(60), 70 * 60, Some((60, 70, 70)));
         check(&query, Some(60), 70 * 60 + 1, Some((60, 70, 70)));
-        // Runs that were missed are made up for.
+        // Missed runs are backfilled.
         check(&query, Some(60), 145 * 60, Some((60, 140, 140)));
-        // A clock that was set back does not stop it.
+        // The query still runs after the clock moves back.
         check(&query, Some(600), 70 * 60, Some((60, 70, 70)));
         assert_eq!(query.settled_before(70 * MINUTE), 70 * MINUTE);
     }
@@ -272,7 +273,7 @@ mod tests {
             (range.start / MINUTE, range.end / MINUTE)
         };
         assert_eq!(computed(69, 71), (60, 70));
-        // None ended, or nobody knows: the round before is long ago, or the clock was set back.
+        // No window ended; the previous round was long ago; the clock moved back.
         assert_eq!(computed(71, 72), (70, 70));
         assert_eq!(computed(0, 71), (60, 70));
         assert_eq!(computed(90, 71), (70, 70));
@@ -283,11 +284,11 @@ mod tests {
         let for_an_hour = query("RESAMPLE FOR 60m", "time(10m)");
         check(&for_an_hour, Some(60), 70 * 60, Some((10, 70, 70)));
         assert_eq!(for_an_hour.settled_before(70 * MINUTE), 20 * MINUTE);
-        // Oftener than windows end: the running window too.
+        // If runs are more frequent than windows, the open window is computed too.
         let often = query("RESAMPLE EVERY 5m", "time(10m)");
         check(&often, Some(60), 65 * 60, Some((60, 70, 65)));
         check(&often, Some(65), 70 * 60, Some((60, 70, 70)));
-        // Less often: all windows since.
+        // If runs are less frequent, each covers all windows since the last.
         let seldom = query("RESAMPLE EVERY 30m", "time(10m)");
         check(&seldom, Some(60), 89 * 60, None);
         check(&seldom, Some(60), 90 * 60, Some((60, 90, 90)));
@@ -340,8 +341,8 @@ mod tests {
             Definition::read(&info, 0).expect("a query").select_over(TimeRange::new(0, 60 * SECOND), 0);
         assert_eq!(
             select.expect("a statement").to_string(),
-            "SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE (host = 'a') AND time >= '1970-01-01T00:00:00Z' AND \
-             time < '1970-01-01T00:01:00Z' GROUP BY time(1m)"
+            "SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE (host = 'a') AND time >= '1970-01-01T00:00:00Z' \
+             AND time < '1970-01-01T00:01:00Z' GROUP BY time(1m)"
         );
     }
 
