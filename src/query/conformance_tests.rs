@@ -100,7 +100,8 @@ pub fn answer(source: &MemorySource, statements: &[Statement], entry: &Json) -> 
     String::from_utf8(encoder.take()).ok()
 }
 
-/// Cases with a known difference in the order of rows with equal timestamps; see docs/reference/compatibility.md.
+/// Cases with a known difference in the order of rows with equal timestamps. See
+/// docs/reference/compatibility.md.
 const DIFFERENT: [&str; 1] = ["v1.8/Query_OrderByTime#2"];
 
 /// Returns whether the entry needs a feature that the in-memory source does not have: rejecting points, the
