@@ -5,39 +5,29 @@
 // These macros panic on a closed pipe; see the `print` module.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-/// The InfluxDB version that the server reports. Clients use it to detect features.
-pub const INFLUXDB_VERSION: &str = "1.8.10";
-
 /// The Git branch and commit of this build, or "unknown" if it was not built from a checkout.
 pub const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
 pub const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
 
 #[macro_use]
 pub mod print;
-
+pub mod cluster;
 pub mod config;
+pub mod cores;
 pub mod error;
+pub mod http;
 pub mod influxdb;
 pub mod influxql;
-pub mod line_protocol;
-pub mod time_zone;
-
-pub mod runtime;
-
-pub mod cores;
-pub mod meta;
-
-pub mod cluster;
-pub mod stats;
-
-pub mod query;
-pub mod statement;
-pub mod write;
-
-pub mod http;
 pub mod input;
+pub mod line_protocol;
+pub mod meta;
 pub mod moving;
+pub mod query;
+pub mod runtime;
+pub mod server;
 pub mod service;
 pub mod shell;
-
-pub mod server;
+pub mod statement;
+pub mod stats;
+pub mod time_zone;
+pub mod write;

@@ -45,9 +45,10 @@ use log::LineWriter;
 use pidfile::Pidfile;
 use progress::Progress;
 use recent::Recent;
-pub use resources::wals_replayed;
 use resources::{Folders, Resources};
 use signals::{Signals, Wish};
+
+pub use resources::wals_replayed;
 
 /// Time limit for a clean shutdown, after which the process exits.
 const STOP_MAX: Duration = Duration::from_secs(30);

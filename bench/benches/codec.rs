@@ -22,8 +22,9 @@ mod row {
     }
 }
 
-use row::Row;
 use tsz_compress::prelude::{TszCompressV2, TszDecompressV2};
+
+use row::Row;
 
 const COUNT: usize = 1024;
 const PCO_LEVEL: usize = 8;

@@ -135,8 +135,9 @@ fn steps_between(a: f64, b: f64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn only_the_last_bits_of_floats_may_differ() {

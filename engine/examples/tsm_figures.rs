@@ -3,9 +3,9 @@
 //!
 //! `cargo run --release -p tidemark-engine --features sim --example tsm_bench`
 
-use futures_lite::future::block_on;
 use std::hint::black_box;
 
+use futures_lite::future::block_on;
 use tidemark_engine::codec::{FloatHint, Temperature, Values, boolean, float, integer, timestamp};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;

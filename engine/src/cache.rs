@@ -49,6 +49,7 @@ use crate::model::varint::{take_varint, varints_length, write_varints, zigzag};
 use crate::model::{Batch, TimeRange, Version};
 use crate::prefetch::prefetch;
 use lists::Lists;
+
 pub use newest::{Newest, Older, newest};
 pub use read::{Part, Walk};
 pub use survey::{Survey, rows_together};

@@ -178,9 +178,11 @@ fn gallop(sorted: &[u32], position: u32) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
 
     fn set() -> impl Strategy<Value = BTreeSet<u32>> {
         proptest::collection::btree_set(0u32..2000, 0..400)

@@ -17,8 +17,6 @@ mod reorder_buffer;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-pub use self::cache_view::CacheView;
-pub(crate) use self::directory::remove_directory;
 use self::directory::remove_leftovers;
 use self::reorder_buffer::{Placed, ReorderBuffer};
 use crate::cache::{Entered, Inserted, Places};
@@ -29,11 +27,14 @@ use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::COMPACTION_FILES_MAX;
+use crate::model::ShardRef;
 use crate::model::{Batch, ShardGroupId, ShardId, Version};
-use crate::scan::request::ShardRef;
 use crate::stats::ShardWrites;
 use crate::tsm::BlockCache;
 use crate::wait::Gate;
+
+pub use self::cache_view::CacheView;
+pub(crate) use self::directory::remove_directory;
 
 /// The index is shrunk only if the hot generation has at most this many series, because they are moved
 /// without yielding.

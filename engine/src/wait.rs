@@ -126,8 +126,9 @@ impl Drop for Inside {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures_lite::future::{block_on, poll_once, zip};
+
+    use super::*;
 
     #[test]
     fn a_gate_lets_one_in_at_a_time() {

@@ -112,7 +112,7 @@ fn a_power_cut_soon_after_a_kill_loses_nothing_acknowledged_and_nothing_is_taken
 #[test]
 fn another_number_of_cores_finds_everything() {
     use std::rc::Rc;
-    use tidemark_engine::scan::request::ShardRef;
+    use tidemark_engine::model::ShardRef;
     use tidemark_engine::store::{Placement, Store, StoreOptions};
 
     let disk = SimDisk::new(5);

@@ -4,8 +4,9 @@
 //! After a deliberate format change, which needs a new format number, run with `TIDEMARK_GOLDEN=write` and
 //! keep the old file under its old name.
 
-use futures_lite::future::block_on;
 use std::path::PathBuf;
+
+use futures_lite::future::block_on;
 use tidemark_engine::codec::Temperature;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::tsm::{BlockCache, TsmReader};

@@ -14,10 +14,6 @@ use std::cell::Cell;
 use std::pin::pin;
 
 use futures_lite::future::{block_on, poll_once};
-use support::{
-    Model, Point, SECOND, learned, open, options, read_all, run, settle, shards, tidy, write, write_to,
-    writes_of,
-};
 use tidemark_engine::Error;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::batch::put_value;
@@ -26,6 +22,11 @@ use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::store::{ShardWrite, Store};
 use tidemark_engine::tsm::Wanted;
+
+use support::{
+    Model, Point, SECOND, learned, open, options, read_all, run, settle, shards, tidy, write, write_to,
+    writes_of,
+};
 
 /// An allocator that tracks the bytes allocated by each thread.
 struct Counting;

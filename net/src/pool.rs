@@ -147,8 +147,9 @@ impl Drop for Reservation {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures_lite::future::{block_on, poll_once};
+
+    use super::*;
 
     #[test]
     fn a_full_pool_lets_the_first_waiter_in_first() {

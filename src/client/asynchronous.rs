@@ -37,12 +37,13 @@ use std::{fmt, mem, vec};
 
 use serde::de::DeserializeOwned;
 
-pub(crate) use self::connections::Connections;
 use self::connections::{Lease, Request, lock};
 use self::threads::Task;
 use crate::buffer::Buffer;
 use crate::retries::Retries;
 use crate::{Error, Point, Series, SeriesParts, Unwritten, UnwrittenBatch, Value, WriterOptions, row};
+
+pub(crate) use self::connections::Connections;
 
 /// The async version of [`crate::Client`]. Create one with [`crate::Client::asynchronous`].
 #[derive(Debug, Clone)]

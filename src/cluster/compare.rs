@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::whole;
 use tidemark_engine::model::{NodeId, ShardId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::Content;
 
 use super::shard_copy::{OtherOwner, Wanted, ask, place};

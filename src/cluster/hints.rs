@@ -31,8 +31,8 @@ use std::time::Duration;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Record;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{Batch, NodeId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::wait::{Gate, Signal};
 use tidemark_engine::wal::{Entry, entries_of, record_of};
 

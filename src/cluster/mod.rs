@@ -34,14 +34,14 @@ use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
 
+use crate::meta::Data;
+use crate::runtime::LocalFuture;
+
 pub use access::{Access, NodeTls};
 pub use call::Call;
 pub use greeter::Greeter;
 pub use peers::Peers;
 pub use server::Server;
-
-use crate::meta::Data;
-use crate::runtime::LocalFuture;
 
 /// One core's RPC client for the other nodes.
 pub trait Nodes: 'static {

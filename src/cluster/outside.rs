@@ -13,19 +13,21 @@
 
 use std::time::Duration;
 
+use tidemark_engine::Error;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{Coded, Malformed, bytes_of, take_byte, whole};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::together::together;
-use tidemark_engine::{Error, coded_struct};
 
-pub use super::shard_copy::Failure;
 use super::shard_copy::{self, Answered, Wanted, answered, outcome, place};
 use super::watch::Word;
 use super::{Call, NodeState, Nodes};
 use crate::cores::{Cores, FileRequest};
+use crate::meta::Moment;
+
+pub use super::shard_copy::Failure;
 
 /// A node that does not return its status within this time counts as unreachable.
 const CLOCK_MAX: Duration = Duration::from_secs(1);
@@ -38,17 +40,6 @@ const AGAIN: Duration = Duration::from_millis(100);
 
 /// Long, because the owner verifies the entire file before it imports it.
 const TAKING_MAX: Duration = Duration::from_secs(120);
-
-/// The point in time that a backup covers.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Moment {
-    /// All writes below this HLC timestamp are on all their replicas. 0 if that could not be established.
-    pub clock: u64,
-    /// Unreachable nodes. The backup omits writes that only they have.
-    pub silent: Vec<NodeId>,
-}
-
-coded_struct!(Moment { clock, silent });
 
 /// One step of an import into a replica. `name` is the sender's ID for the file.
 #[derive(Debug, Clone, PartialEq)]

@@ -34,9 +34,9 @@ use std::time::Duration;
 
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::BLOCK_BYTES;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{Coded, Malformed, bytes_of, take_byte, whole};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_engine::scan::request::ShardRef;
 
 use super::hints::gaps::{Gap, OPEN};
 use super::writes::Lack;

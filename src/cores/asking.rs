@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{NodeId, ShardGroupId};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ShardRef};
+use tidemark_engine::scan::request::{CatalogReply, CatalogRequest};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::together::together;
@@ -12,9 +13,10 @@ use tidemark_engine::{Error, Result};
 
 use super::{
     CoreReply, CoreRequest, CoreStats, Cores, Debts, FileRequest, KillOutcome, LateMark, LateWatch,
-    QueryInfo, Reject, Remembered, SenderCount, StatementStats, TaggedStats, placement,
+    QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats, placement,
 };
 use crate::meta::{Command, MetaError, Outcome};
+use crate::query::Reject;
 use crate::runtime::host;
 
 /// A core that does not respond within this time is reported as unhealthy.

@@ -37,23 +37,23 @@ use tidemark_engine::{Error, Result};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::uring::Accepted;
 
+use crate::meta::{Data, ShardInfo, View};
+use crate::runtime::{Gauges, LocalFuture, Runtime};
 use calls::{Answered, ToItsEnd};
 use cancelled::Cancelled;
 use clock::Clock;
+use mesh::SharedGauges;
+
 pub use counters::{CoreStats, CounterValues, Counters};
 pub use mesh::MeshEnd;
-use mesh::SharedGauges;
 pub use request::{
-    CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered, SenderCount,
+    CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, Remembered, SenderCount,
     StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
 pub use serve::contents::ContentNow;
 pub use serve::files::FileRequest;
 pub use under_way::{Debts, GapClocks, Lag, UnderWay};
-
-use crate::meta::{Data, ShardInfo, View};
-use crate::runtime::{Gauges, LocalFuture, Runtime};
 
 /// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
 /// queue elsewhere.

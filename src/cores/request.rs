@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, TimeRange};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ShardRef};
+use tidemark_engine::scan::request::{CatalogReply, CatalogRequest};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
-use tidemark_engine::{Error, coded_struct};
 
 use super::counters::CoreStats;
 use super::serve::files::FileRequest;
 use super::under_way::{Debts, Lag};
 use crate::meta::{Command, Data, MetaError, Outcome};
+use crate::query::Reject;
 use crate::runtime::Priority;
 
 /// Mailbox credit that a request needs in addition to its body, including space for the reply.
@@ -174,21 +176,6 @@ pub struct StatementExample {
     pub retention_policy: String,
     pub took_ns: u64,
 }
-
-/// A rejected line.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Reject {
-    pub time_ns: i64,
-    pub database: String,
-    pub retention_policy: String,
-    /// The write's `precision` parameter.
-    pub precision: String,
-    pub sender: String,
-    pub reason: String,
-    pub line: String,
-}
-
-coded_struct!(Reject { time_ns, database, retention_policy, precision, sender, reason, line });
 
 /// A node's recent metric samples and warnings, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::scan::Scan;
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
+use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
 use tidemark_engine::store::{ShardWrite, Step, Store, WriteOutcome};
 use tidemark_engine::{Error, Result};
 use tidemark_net::socket::uring::Accepted;
@@ -30,13 +31,14 @@ use super::calls::answer;
 use super::cancelled::until_cancelled;
 use super::clock::node_of;
 use super::request::{
-    KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered, SenderCount, StatementStats, TaggedStats,
+    KillOutcome, LateMark, LateWatch, QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats,
 };
 use super::scans::next_piece;
 use super::start::{log_field_damages, log_removal_notice};
 use super::under_way::{Debts, GapClocks, Lag};
 use super::{CoreReply, CoreRequest, CoreStats, Cores, Local, Message, PulledScan, ScanPiece};
 use crate::meta::{Applied, Command, Data, Decision, MetaError, MetaStore, Outcome, OwnerState};
+use crate::query::Reject;
 use crate::runtime::{LocalFuture, Priority, Runtime};
 
 /// Bytes that a compaction processes before it yields.

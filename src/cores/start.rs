@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Damage, Progress, ReplayReport};
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_engine::pool::PoolLimits;
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::{
     ForeignEntry, LiveShards, Placement, RemovalNotice, ReplayedWal, Store, StoreOptions,
 };

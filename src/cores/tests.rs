@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use tidemark_engine::model::ShardGroupId;
-use tidemark_engine::scan::request::ShardRef;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::{EntryKind, ForeignEntry};
 
 use super::calls::tests::Tasks;

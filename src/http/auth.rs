@@ -200,8 +200,9 @@ fn decode_base64(text: &str) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use http::HeaderValue;
+
+    use super::*;
 
     fn check(header: &str, want: Given) {
         let mut headers = HeaderMap::new();

@@ -31,10 +31,6 @@ use tidemark_net::http1::{self, Answer, Connections, RequestBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::{BoxStream, Peer};
 
-pub use access_log::AccessLog;
-pub use parameters::Parameters;
-pub use reply::INFLUXDB_VERSION;
-
 use crate::config::Config;
 use crate::cores::Cores;
 use crate::cores::counters::{self, Active};
@@ -43,6 +39,10 @@ use crate::runtime::Priority;
 use crate::statement::credentials::Credentials;
 use crate::statement::executor::Executor;
 use crate::write::{Owners, Writer};
+
+pub use access_log::AccessLog;
+pub use parameters::Parameters;
+pub use reply::INFLUXDB_VERSION;
 
 const NO_HOST: &str = "400 Bad Request: missing required Host header";
 

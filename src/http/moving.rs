@@ -18,9 +18,9 @@ use std::rc::Rc;
 
 use http::{HeaderValue, Method, Response};
 use tidemark_engine::Error as EngineError;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{self, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_net::http1::{Answer, RequestBody};
 
 use super::origin::is_from_another_site;

@@ -8,7 +8,7 @@ use super::encode::{self, Format};
 use crate::error::ApiError;
 use crate::runtime::Runtime;
 
-pub use crate::INFLUXDB_VERSION;
+pub use crate::influxql::INFLUXDB_VERSION;
 
 /// Maximum length of the message in the `X-Influxdb-Error` header.
 const ERROR_HEADER_BYTES_MAX: usize = 1024;

@@ -31,6 +31,9 @@ pub use parser::{parse_expr, parse_query, parse_statement};
 pub use redact::{REDACTED, has_secret_clause, redact_passwords, redact_url};
 pub use resolve::{NAME_BYTES_MAX, ResolvedStatement, bounded_name};
 
+/// The InfluxDB version whose API Tidemark implements. Clients use it to decide which features they may use.
+pub const INFLUXDB_VERSION: &str = "1.8.10";
+
 /// Fuzz target. Checks that parsing never panics, and that parsed statements survive a display and parse
 /// round trip.
 pub fn fuzz(text: &str) {

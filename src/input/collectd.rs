@@ -358,12 +358,13 @@ fn values(body: &[u8]) -> Option<Vec<f64>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::batch::text_of;
-    use super::protection::Users;
-    use super::*;
     use ofb::cipher::{KeyIvInit, StreamCipher};
     use proptest::prelude::*;
     use ring::{digest, hmac};
+
+    use super::super::batch::text_of;
+    use super::protection::Users;
+    use super::*;
 
     // A load of 1.5 from host `h`, sent by user `alice` with password `w0nderl4nd`. Generated with Python's
     // hmac and hashlib and `openssl enc -aes-256-ofb`, using the bytes 0 to 15 as the IV.

@@ -98,8 +98,9 @@ fn parts(text: &[u8]) -> [u64; 3] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_text_is_known_by_all_of_its_bytes() {

@@ -512,9 +512,10 @@ impl<'a> Output<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use tidemark_engine::model::varint::put_varint;
+
+    use super::*;
 
     proptest! {
         #[test]

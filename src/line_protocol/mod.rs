@@ -37,14 +37,14 @@ mod tests;
 
 use std::fmt;
 
+use tidemark_engine::model::{TIME_MAX, TIME_MIN};
+
 pub use encoding::BYTE_ORDER_MARK;
 pub use line::{LineEnd, ends_surely};
 pub use parse::{Parser, Scratch, Step};
 pub use points::Points;
 pub use sent_key::KeyReader;
 pub use tables::Shape;
-
-use tidemark_engine::model::{TIME_MAX, TIME_MIN};
 
 /// The maximum length of a series key, and of a series key, separator and field key combined, as in InfluxDB.
 pub const KEY_BYTES_MAX: usize = 65_535;

@@ -301,8 +301,9 @@ fn read_any_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// Parses `text`, returning `None` unless all of it is consumed.
     fn plain_u63(text: &str) -> Option<i64> {

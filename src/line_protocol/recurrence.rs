@@ -70,8 +70,9 @@ impl Recurrence {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tidemark_engine::model::series_key;
+
+    use super::*;
 
     fn note(recurrence: &mut Recurrence, series: std::ops::Range<u32>) {
         series.for_each(|series| recurrence.note(series_key::hash(&series.to_le_bytes())));

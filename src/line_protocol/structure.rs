@@ -203,8 +203,9 @@ fn vector_masks(half: &[u8; HALF]) -> (u32, u32) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn every_byte_at_every_place_is_told_apart() {

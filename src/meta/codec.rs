@@ -6,12 +6,13 @@
 mod format_2;
 
 use tidemark_engine::model::NodeId;
-pub use tidemark_engine::model::coded::Malformed;
 use tidemark_engine::model::coded::{self, Coded, take_byte};
 use tidemark_engine::{coded_enum, coded_struct};
 
 use super::command::*;
 use super::data::*;
+
+pub use tidemark_engine::model::coded::Malformed;
 
 /// Current format version. Format 1 has no continuous query runs, and format 2 has no shard slots or members.
 const FORMAT: u8 = 3;
@@ -164,11 +165,12 @@ coded_command! {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use proptest::prelude::*;
+    use tidemark_engine::model::TagFilter;
+    use tidemark_engine::model::{DatabaseId, ShardGroupId, TimeRange};
+
     use super::super::apply::apply;
     use super::*;
-    use proptest::prelude::*;
-    use tidemark_engine::model::{DatabaseId, ShardGroupId, TimeRange};
-    use tidemark_engine::scan::request::TagFilter;
 
     /// Returns most kinds of commands, in an order in which all of them succeed.
     pub fn commands() -> Vec<Command> {

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::{
     DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange, Version,
 };
-use tidemark_engine::scan::request::TagFilter;
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]

@@ -9,6 +9,7 @@
 //! This module must not depend on cores, sockets, points or field types.
 
 pub mod apply;
+mod backup_point;
 pub mod codec;
 pub mod command;
 pub mod data;
@@ -18,6 +19,8 @@ pub mod shard_group;
 pub mod store;
 pub mod view;
 
+pub use self::raft::{Applied, Asked, Decision, Leader, Link, MetaStore, NoLink};
+pub use backup_point::Moment;
 pub use command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec, ShardMove};
 pub use data::{
     ContinuousQueryInfo, ContinuousQueryRun, Data, DatabaseInfo, DeleteTarget, MemberInfo, NodeInfo,
@@ -25,7 +28,5 @@ pub use data::{
     SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
-
-pub use self::raft::{Applied, Asked, Decision, Leader, Link, MetaStore, NoLink};
 pub use store::Beginning;
 pub use view::View;

@@ -6,13 +6,12 @@
 
 pub mod stopped;
 
+use ::raft::eraftpb::{ConfState, Entry, HardState};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, ReplayReport};
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::coded::{Coded, Malformed};
 use tidemark_engine::{Error, coded_struct};
-
-use ::raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::apply::apply;
 use super::codec;

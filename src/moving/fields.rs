@@ -146,8 +146,9 @@ impl Measurement {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tidemark_engine::model::Bitmap;
+
+    use super::*;
 
     #[test]
     fn a_sum_is_the_same_in_any_order_and_another_for_any_change() {

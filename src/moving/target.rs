@@ -12,7 +12,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::model::coded::{self, Coded};
 
 use super::{Result, named};
-use crate::cluster::outside::Moment;
+use crate::meta::Moment;
 use crate::meta::codec::{decode_data, encode_command};
 use crate::meta::{Command, Data, ShardGroupInfo, ShardInfo};
 use crate::shell::connection::{Ask, Connection, Failure};

@@ -5,6 +5,7 @@ use std::fmt;
 use tidemark_engine::Error as EngineError;
 
 use crate::influxql::shortened;
+use crate::meta::MetaError;
 
 pub type Result<T, E = QueryError> = std::result::Result<T, E>;
 
@@ -78,6 +79,12 @@ impl fmt::Display for QueryError {
 }
 
 impl std::error::Error for QueryError {}
+
+impl From<MetaError> for QueryError {
+    fn from(error: MetaError) -> Self {
+        Self::statement(error.to_string())
+    }
+}
 
 impl From<EngineError> for QueryError {
     fn from(error: EngineError) -> Self {

@@ -29,14 +29,13 @@ use std::rc::Rc;
 use futures_lite::future::or;
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
-use crate::influxql::ast::Fill;
-
 use super::control::{Control, FILLED_BYTES, Limits};
 use super::error::{QueryError, Result};
 use super::functions::fill;
 use super::plan::{CallInput, CallNode, CallPlan, Output, Plan};
 use super::rows::{self, RowBatch, SeriesId};
 use super::source::DataSource;
+use crate::influxql::ast::Fill;
 use calls::{CallState, Ending, join};
 use gather::Gathered;
 use lanes::Lanes;

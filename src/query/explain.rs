@@ -5,8 +5,6 @@ use tidemark_engine::model::TimeRange;
 use tidemark_engine::pace::Pace;
 use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanCost};
 
-use crate::influxql::ast::{DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef};
-
 use super::error::Result;
 use super::plan::columns::text;
 use super::plan::inputs::Input;
@@ -17,6 +15,7 @@ use super::result::{Cell, ResultSink, Series};
 use super::select::{Context, prepare};
 use super::source::DataSource;
 use super::source::catalogs::merge_catalogs;
+use crate::influxql::ast::{DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef};
 
 /// A conservative rate at which one core reads and aggregates blocks. Used to estimate the run time.
 const BYTES_PER_SECOND: u64 = 400 << 20;

@@ -4,8 +4,6 @@ use std::ops::Range;
 
 use tidemark_engine::model::{Column, Value};
 
-use crate::influxql::ast::{MeasurementName, SelectStatement};
-
 use super::error::{QueryError, Result};
 use super::exec::SelectStream;
 use super::plan::rewrite::place_of;
@@ -13,6 +11,7 @@ use super::result::{Cell, ResultSink, Series};
 use super::rows;
 use super::select::{Context, prepare};
 use super::source::{DataSource, Place};
+use crate::influxql::ast::{MeasurementName, SelectStatement};
 
 /// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
 #[derive(Debug)]

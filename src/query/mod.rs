@@ -17,6 +17,7 @@ pub mod explain;
 pub mod functions;
 pub mod into;
 pub mod plan;
+mod reject;
 pub mod result;
 pub mod rows;
 pub mod select;
@@ -28,6 +29,7 @@ pub mod window;
 
 pub use control::{Control, End, Limits};
 pub use error::QueryError;
+pub use reject::Reject;
 pub use result::{Cell, Cells, ResultSink, Series};
 pub use select::{Context, select};
 pub use source::{ChunkStream, DataSource, Place};

@@ -26,18 +26,17 @@ pub mod where_clause;
 use std::borrow::Cow;
 
 use hashbrown::HashMap;
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::{FieldType, Value};
 use tidemark_engine::scan::filter::Division;
-use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn, TagFilter};
-
-use crate::influxql::ast::{DataType, Expr, Field, Fill, VarRef};
+use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
 
 use super::control::Control;
 use super::error::Result;
 use super::functions::fill::fill_value;
 use super::window::Windows;
+use crate::influxql::ast::{DataType, Expr, Field, Fill, VarRef};
 use calls::widen;
-pub use calls::{CallInput, CallNode, CallPlan};
 use columns::{column_names, field_name, output_fields, text};
 use eval::ColumnExpr;
 use inputs::{Input, Inputs};
@@ -47,6 +46,8 @@ use rewrite::{MeasurementAt, Resolved, ResolvedSource, calls_in, refs_in, type_a
 use stand_ins::with_stand_ins;
 use types::{Type, is_selector};
 use where_clause::{split_condition, typed};
+
+pub use calls::{CallInput, CallNode, CallPlan};
 
 /// The plan of one SELECT.
 #[derive(Debug)]

@@ -4,8 +4,6 @@ use std::rc::Rc;
 
 use tidemark_engine::model::{Column, FieldType};
 
-use crate::influxql::ast::{Fill, SelectStatement};
-
 use super::control::Control;
 use super::control::Limits;
 use super::error::{QueryError, Result};
@@ -17,6 +15,7 @@ use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, Cut, ResultSink, Series};
 use super::rows::RowBatch;
 use super::source::DataSource;
+use crate::influxql::ast::{Fill, SelectStatement};
 
 /// Estimated cost of encoding one cell, in nanoseconds.
 const ENCODED_CELL_NS: u64 = 15;

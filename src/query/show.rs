@@ -6,11 +6,13 @@
 
 pub mod cardinality;
 pub mod catalog;
+#[cfg(any(test, feature = "sim"))]
+pub mod fixture;
 pub mod meta;
 pub mod tags;
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,14 +20,13 @@ use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_engine::pace::Pace;
 use tidemark_engine::pace::sorted::{let_go, sorted};
 
+use super::error::{QueryError, Result};
+use super::result::{Cell, Cut, ResultSink, Series};
+use super::source::DataSource;
 use crate::influxql::ast::{
     BinaryOp, Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source,
 };
 use crate::meta::{Data, Privilege, UserInfo};
-
-use super::error::{QueryError, Result};
-use super::result::{Cell, Cut, ResultSink, Series};
-use super::source::DataSource;
 use catalog::{Condition, Names};
 
 /// The context of one statement.

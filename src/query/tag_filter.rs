@@ -1,10 +1,9 @@
 //! Converts the WHERE clause of a SHOW or DELETE statement, without its time range, to a tag filter.
 
-use tidemark_engine::scan::request::TagFilter;
-
-use crate::influxql::ast::{Binary, BinaryOp, Expr, Regex};
+use tidemark_engine::model::TagFilter;
 
 use super::error::{QueryError, Result};
+use crate::influxql::ast::{Binary, BinaryOp, Expr, Regex};
 
 /// Converts a condition to a tag filter. `is_field` identifies field names.
 ///

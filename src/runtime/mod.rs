@@ -343,9 +343,10 @@ impl Gauges {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::cell::RefCell;
     use std::task::{Context, Waker};
+
+    use super::*;
 
     /// A backend that records each spawned task with its priority.
     #[derive(Default)]

@@ -9,30 +9,12 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::disk::uring::UringDisk;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{DatabaseId, NodeId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_net::socket::draining::Draining;
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::uring::{Accepted, SocketConnector, SocketListener};
 use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
-
-use crate::cluster::writes::Writes;
-use crate::cluster::{Access, Greeter, Nodes, Peers};
-use crate::config::Config;
-use crate::cores::serve::NodeServices;
-use crate::cores::start::{Core, CoreSetup};
-use crate::cores::{
-    CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, QueryInfo, Reject, Remembered,
-    SenderCount, StatementStats, TaggedStats,
-};
-use crate::http::{AccessLog, Http};
-use crate::meta::MetaStore;
-use crate::runtime::{LocalFuture, Priority, Runtime};
-use crate::service::continuous_query::{self, RunRequest};
-use crate::service::rejects::{Gathered, Rejects};
-use crate::service::subscriber::{self, Subscriber};
-use crate::service::{monitor, precreate, retention};
-use crate::stats::history::History;
 
 use super::certificates::{Certificates, Shown};
 use super::join::About;
@@ -40,6 +22,24 @@ use super::nodes::Calls;
 use super::recent::Recent;
 use super::start::{Disks, Started, start};
 use super::{inputs, nodes};
+use crate::cluster::writes::Writes;
+use crate::cluster::{Access, Greeter, Nodes, Peers};
+use crate::config::Config;
+use crate::cores::serve::NodeServices;
+use crate::cores::start::{Core, CoreSetup};
+use crate::cores::{
+    CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, QueryInfo, Remembered, SenderCount,
+    StatementStats, TaggedStats,
+};
+use crate::http::{AccessLog, Http};
+use crate::meta::MetaStore;
+use crate::query::Reject;
+use crate::runtime::{LocalFuture, Priority, Runtime};
+use crate::service::continuous_query::{self, RunRequest};
+use crate::service::rejects::{Gathered, Rejects};
+use crate::service::subscriber::{self, Subscriber};
+use crate::service::{monitor, precreate, retention};
+use crate::stats::history::History;
 
 /// How long shutdown waits for in-flight requests.
 const FINISH_MAX: Duration = Duration::from_secs(10);

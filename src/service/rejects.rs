@@ -22,8 +22,8 @@ use tidemark_engine::model::DatabaseId;
 use tidemark_engine::model::coded::{bytes_of, whole};
 use tidemark_engine::wait::Gate;
 
-use crate::cores::Reject;
 use crate::meta::{Data, View};
+use crate::query::Reject;
 use crate::runtime::Runtime;
 
 const FOLDER: &str = "rejects";

@@ -81,7 +81,11 @@ pub fn run(arguments: &[String]) -> ExitCode {
 
 /// Returns the output of `-version`. Scripts expect the InfluxDB version as the fourth word.
 fn version() -> String {
-    format!("InfluxDB shell version: {} (Tidemark {})", crate::INFLUXDB_VERSION, env!("CARGO_PKG_VERSION"))
+    format!(
+        "InfluxDB shell version: {} (Tidemark {})",
+        crate::influxql::INFLUXDB_VERSION,
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
 fn print(text: &str) {

@@ -1,8 +1,8 @@
 //! DDL statements for databases, retention policies, continuous queries and subscriptions.
 
-use super::{Environment, Result, normalise};
 use tidemark_engine::model::NodeId;
 
+use super::{Environment, Result, normalise};
 use crate::influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
     Statement, SubscriptionMode,

@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark_engine::Error;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{bytes_of, whole};
 use tidemark_engine::model::{NodeId, Version};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::together::together;
 

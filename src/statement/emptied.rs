@@ -11,8 +11,9 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::{RetentionPolicyId, TimeRange};
-use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, TagFilter};
+use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
 
 use crate::meta::{Data, DeleteTarget};
 use crate::query::DataSource;

@@ -114,12 +114,6 @@ pub trait Environment {
     async fn diagnostics(&self, module: Option<&str>) -> Result<Vec<Series>>;
 }
 
-impl From<MetaError> for QueryError {
-    fn from(error: MetaError) -> Self {
-        Self::statement(error.to_string())
-    }
-}
-
 /// Executes one statement and writes its result to `sink`.
 pub async fn execute(
     resolved: &ResolvedStatement,

@@ -12,8 +12,9 @@ use tidemark_engine::{Error, coded_enum};
 
 use super::report::{self, Topic};
 use crate::cluster::Call;
-use crate::cores::{Cores, KillOutcome, LateWatch, QueryInfo, Reject};
+use crate::cores::{Cores, KillOutcome, LateWatch, QueryInfo};
 use crate::meta::{Data, NodeInfo};
+use crate::query::Reject;
 use crate::query::error::{QueryError, Result};
 use crate::query::show::meta::{RunningNode, RunningQuery};
 use crate::query::source::peers::Peers;

@@ -9,8 +9,8 @@ use super::*;
 use crate::influxql::parse_statement;
 use crate::meta::{NodeInfo, apply};
 use crate::query::result::Collected;
+use crate::query::show::fixture::{Catalog, print};
 use crate::query::show::meta::{RunningNode, RunningQuery};
-use crate::query::show::tests::{Catalog, print};
 
 /// A fake single-core server that commits metadata commands immediately and only records requests to cores.
 struct Server {
@@ -303,8 +303,8 @@ fn subscriptions_have_checked_destinations() {
 
 #[test]
 fn deletes_name_what_there_is() {
+    use tidemark_engine::model::TagFilter;
     use tidemark_engine::model::TimeRange;
-    use tidemark_engine::scan::request::TagFilter;
 
     let server = Server::new();
     server.check(&[

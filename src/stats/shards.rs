@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::scan::request::ShardRef;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::stats::{ShardStats, ShardsStats};
 use tidemark_engine::together::together;
 

@@ -35,6 +35,12 @@ use std::sync::Arc;
 
 use tidemark_engine::store::WriteOutcome;
 
+use crate::line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
+use crate::meta::{Data, MetaError};
+use crate::runtime::settled::settled;
+use router::{Drops, Router};
+use turns::Turns;
+
 pub use consistency::Consistency;
 pub use early::Early;
 pub use error::WriteError;
@@ -44,12 +50,6 @@ pub use rejects::{Rejects, Senders};
 pub use replicas::Replicas;
 pub use router::Routed;
 pub use tap::Taps;
-
-use crate::line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
-use crate::meta::{Data, MetaError};
-use crate::runtime::settled::settled;
-use router::{Drops, Router};
-use turns::Turns;
 
 /// The server's write backend.
 pub type Owners = Replicas<LocalCores>;

@@ -13,9 +13,10 @@ use tidemark_net::socket::Peer;
 
 use super::refused::{RefusedLine, refused_lines, refused_points};
 use super::{Consistency, WriteError, WriteRequest, Written};
-use crate::cores::{CoreRequest, Cores, Reject};
+use crate::cores::{CoreRequest, Cores};
 use crate::line_protocol::{Points, Precision};
 use crate::meta::View;
+use crate::query::Reject;
 
 /// Only this many bytes of a body are checked.
 const BODY_BYTES_MAX: usize = 1 << 20;

@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{NodeId, ShardGroupId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
 use tidemark_net::pool::Pool;

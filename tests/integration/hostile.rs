@@ -7,9 +7,8 @@ mod statements;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use statements::{ENDLESS, data, hostile};
-
 use crate::support::{Client, Node, wait_until};
+use statements::{ENDLESS, data, hostile};
 
 /// The node's memory limit and query timeout.
 const LIMITS: &str = "[engine]\nmemory = \"512m\"\n[coordinator]\nquery-timeout = \"3s\"\n";

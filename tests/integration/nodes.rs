@@ -6,7 +6,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-
 use tidemark::cluster::Call;
 use tidemark_net::mux::Refusal;
 use tidemark_net::mux::asking::{Asking, Heard, Question};

@@ -14,10 +14,11 @@ use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{CatalogueExchange, Core, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
 use tidemark::cores::{
     CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, MeshEnd,
-    QueryInfo, Reject, Remembered, SenderCount, StatementStats, TaggedStats,
+    QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats,
 };
 use tidemark::influxql::{Parameters, parse_query};
 use tidemark::line_protocol::Precision;
+use tidemark::query::Reject;
 use tidemark::query::result::{Cell, Collected};
 use tidemark::runtime::sim::Simulation;
 use tidemark::runtime::{LocalFuture, Priority, Runtime};
@@ -30,8 +31,8 @@ use tidemark::statement::executor::{Asked, Executor};
 use tidemark::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{DatabaseId, NodeId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::sim::Network;
 

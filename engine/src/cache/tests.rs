@@ -1,10 +1,12 @@
 //! Checks the cache against a simple map, with points written in any order.
 
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
 use super::*;
 use crate::model::batch::put_value;
 use crate::model::{BatchBuilder, Column, ColumnData, FieldType, SeriesKey, Value};
-use proptest::prelude::*;
-use std::collections::BTreeMap;
 
 type Point = (u8, i64, Vec<(u8, i64)>);
 

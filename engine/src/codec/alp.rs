@@ -335,8 +335,9 @@ fn with_bits<R>(floats: &mut Vec<f64>, work: impl FnOnce(&mut Vec<i64>) -> R) ->
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn check(digits: i64, power: f64) -> Result<(), TestCaseError> {
         let divided = (digits as f64 / power).to_bits();

@@ -214,8 +214,9 @@ pub fn get(bytes: &[u8], width: u32, at: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     proptest! {
         #[test]

@@ -77,8 +77,9 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<bool>) -> Result<(),
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn check(values: &[bool]) -> Vec<u8> {
         let mut out = Vec::new();

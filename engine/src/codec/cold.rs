@@ -5,11 +5,12 @@
 //! u8 128 · pco wrapped header · metadata of one chunk · one page
 //! ```
 
-use super::{DecodeError, Values};
-use crate::model::{ColumnData, FieldType};
 use pco::ChunkConfig;
 use pco::data_types::Number;
 use pco::wrapped::{FileCompressor, FileDecompressor};
+
+use super::{DecodeError, Values};
+use crate::model::{ColumnData, FieldType};
 
 /// The first byte of a cold column. Hot encodings are numbered from 0.
 pub const PCO: u8 = 128;

@@ -46,9 +46,10 @@ impl Sums {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
     use crate::codec::lanes::map_in_place;
-    use proptest::prelude::*;
 
     proptest! {
         #[test]

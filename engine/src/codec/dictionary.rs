@@ -5,12 +5,13 @@
 //! list: varint length of each · u8 0 raw, 1 lz4 · (lz4: varint length) · bytes
 //! ```
 
+use hashbrown::HashMap;
+
 use super::DecodeError;
 use super::bitpack::{pack, unpack, width_of};
 use super::string::{put_list, take_list};
 use super::varint::{put_varint, take_byte, take_count};
 use crate::model::StringColumn;
-use hashbrown::HashMap;
 
 /// Returns the distinct strings in order of first appearance and the id of each value. Returns `None` if more
 /// than half of the values are distinct.

@@ -146,8 +146,9 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn check_with(values: &[f64], hint: &mut FloatHint) -> Vec<u8> {
         let mut out = Vec::new();

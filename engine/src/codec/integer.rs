@@ -164,8 +164,9 @@ fn take_packed(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn check(values: &[i64]) -> Vec<u8> {
         let mut out = Vec::new();

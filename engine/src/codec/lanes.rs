@@ -275,8 +275,9 @@ mod plain {
 
 #[cfg(all(test, target_arch = "x86_64", target_feature = "avx2", target_feature = "fma"))]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn written(lanes: plain::Lanes) -> [i64; 4] {
         let mut slots = [MaybeUninit::new(0); 4];

@@ -29,10 +29,11 @@ pub mod string;
 pub mod timestamp;
 pub mod varint;
 
-pub use float::FloatHint;
+use std::fmt;
 
 use crate::model::{ColumnData, FieldType, StringColumn};
-use std::fmt;
+
+pub use float::FloatHint;
 
 /// Describes the malformed part of an encoded column. The caller adds the file and offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -123,8 +123,9 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn column<T: AsRef<[u8]>>(values: &[T]) -> StringColumn {
         let mut column = StringColumn::default();

@@ -216,8 +216,9 @@ fn multiply(values: &mut [i64], unit: i64) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn check(times: &[i64]) -> Vec<u8> {
         let mut out = Vec::new();

@@ -7,6 +7,7 @@
 //!   varint. Nanosecond durations are usually whole seconds, so a minute takes two bytes instead of six.
 
 use super::DecodeError;
+
 pub use crate::model::varint::{put_varint, unzigzag, zigzag};
 
 type Result<T> = std::result::Result<T, DecodeError>;
@@ -98,8 +99,9 @@ pub fn take_scaled(bytes: &mut &[u8]) -> Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_minute_takes_two_bytes() {

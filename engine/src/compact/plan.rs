@@ -120,8 +120,9 @@ fn plan_masked(files: &[FileFacts]) -> Option<Plan> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn file(level: u8, bytes: u64) -> FileFacts {
         FileFacts { level, bytes, tombstones: 0 }

@@ -15,9 +15,9 @@
 
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
+use crate::model::TagFilter;
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
 use crate::model::{Rows, TimeRange, Version, series_key};
-use crate::scan::request::TagFilter;
 use crate::tsm::FileMeta;
 
 /// Selects the rows that a delete applies to.
@@ -183,9 +183,10 @@ pub fn predicate_from_bytes(mut bytes: &[u8]) -> Result<Predicate> {
 
 #[cfg(test)]
 mod tests {
+    use std::rc::Rc;
+
     use super::*;
     use crate::model::SeriesKey;
-    use std::rc::Rc;
 
     fn predicate() -> Predicate {
         Predicate {

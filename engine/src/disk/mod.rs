@@ -16,10 +16,10 @@ mod removal;
 pub mod sim;
 pub mod uring;
 
+use crate::error::Result;
+
 pub use buffer::AlignedBuffer;
 pub use removal::{Removed, ignore_failed_removal, remove_own_files};
-
-use crate::error::Result;
 
 /// Alignment of buffers, offsets and lengths of writes.
 pub const BLOCK_BYTES: usize = 4096;

@@ -156,11 +156,12 @@ impl DiskFile for PlainFile {
 
 #[cfg(test)]
 mod tests {
+    use futures_lite::future::block_on;
+
     use super::*;
     use crate::codec::Temperature;
     use crate::model::{Column, ColumnData, FieldType};
     use crate::tsm::{BlockCache, TsmReader, TsmWriter, Wanted};
-    use futures_lite::future::block_on;
 
     #[test]
     fn a_file_is_written_and_read_without_an_executor() {

@@ -532,9 +532,10 @@ fn shape_key(shape: ShapeRef<'_>) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
     use crate::model::{BatchBuilder, series_key};
-    use proptest::prelude::*;
 
     #[test]
     fn a_position_is_found_again_by_its_key_and_only_by_it() {

@@ -212,9 +212,10 @@ fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Opti
 #[cfg(all(test, feature = "sim"))]
 #[allow(clippy::unwrap_used, reason = "a test may panic")]
 mod tests {
+    use futures_lite::future::{block_on, zip};
+
     use super::*;
     use crate::disk::sim::SimDisk;
-    use futures_lite::future::{block_on, zip};
 
     fn definition(measurement: &str, field: &str, field_type: FieldType) -> FieldDefinition {
         FieldDefinition { measurement: measurement.into(), field: field.into(), field_type }

@@ -116,8 +116,9 @@ fn has_room(slots: usize, positions: usize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_table_grows_to_what_is_expected_once_a_part_of_it_came() {

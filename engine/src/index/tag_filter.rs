@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 
 use crate::error::{Error, Result};
+use crate::model::TagFilter;
 use crate::model::series_key;
 use crate::model::varint::{put_varint, take_varint};
 use crate::pace::Pace;
-use crate::scan::request::TagFilter;
 
 /// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;

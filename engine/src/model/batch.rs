@@ -8,13 +8,13 @@
 mod builder;
 mod values;
 
-pub use builder::{BatchBuilder, shared_prefix};
-pub use values::{copy_values, put_value, take_value, value_length};
-
 use super::field::FieldType;
 use super::varint::{take_varint, take_varints, unzigzag};
 use super::versions::Version;
 use crate::index::active::KEY_BYTES_MAX;
+
+pub use builder::{BatchBuilder, shared_prefix};
+pub use values::{copy_values, put_value, take_value, value_length};
 
 /// Size of the header in bytes.
 pub const HEADER_BYTES: usize = 48;

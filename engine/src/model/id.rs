@@ -34,3 +34,10 @@ id!(
     /// A node of the cluster.
     NodeId
 );
+
+/// A shard to read, and the shard group whose field types it uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardRef {
+    pub shard: ShardId,
+    pub group: ShardGroupId,
+}

@@ -335,8 +335,9 @@ fn replaces<T: Scalar>(new: T, held: T, better: &impl Fn(T, T) -> bool) -> bool 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_float_sum_goes_from_left_to_right_and_keeps_the_sign_of_zero() {

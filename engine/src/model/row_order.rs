@@ -85,8 +85,9 @@ pub(super) fn place_after<T: Copy>(ordered: &[T], is_not_after: impl Fn(T) -> bo
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn order_of_runs(times: &[i64]) -> Option<Vec<u32>> {
         let mut order = Vec::new();

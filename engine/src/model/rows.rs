@@ -464,10 +464,12 @@ fn pick<T: Copy>(values: &[T], picked: &[u32]) -> Vec<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
     use super::super::field::Value;
     use super::*;
-    use proptest::prelude::*;
-    use std::collections::BTreeMap;
 
     const TYPES: [FieldType; 5] =
         [FieldType::Float, FieldType::Integer, FieldType::Unsigned, FieldType::Boolean, FieldType::String];

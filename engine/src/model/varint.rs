@@ -137,8 +137,9 @@ fn take_any_varint(bytes: &mut &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn the_length_of_a_varint_is_known_before_it_is_written() {

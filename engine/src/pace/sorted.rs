@@ -82,9 +82,10 @@ pub async fn let_go<T>(items: impl IntoIterator<Item = T>, pace: &Pace) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use futures_lite::future::{block_on, poll_once};
     use proptest::prelude::*;
-    use std::collections::BTreeSet;
 
     use super::*;
     use crate::limits::PACE_UNITS;

@@ -10,12 +10,13 @@ use std::collections::BTreeSet;
 use super::budget::Budget;
 use super::first::FirstSeries;
 use super::request::{
-    CatalogKind, CatalogReply, CatalogRequest, Expr, MeasurementSchema, ScanCost, SeriesOrder, TagFilter,
+    CatalogKind, CatalogReply, CatalogRequest, Expr, MeasurementSchema, ScanCost, SeriesOrder,
 };
 use super::source::{FoundSeries, Reads, ShardSources, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
+use crate::model::TagFilter;
 use crate::model::{FieldType, TimeRange, series_key};
 use crate::pace::Pace;
 use crate::pace::sorted::{let_go, sorted};

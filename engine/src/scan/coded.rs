@@ -4,6 +4,7 @@
 //! validates that every column of a chunk has one value per row.
 
 use super::request::*;
+use crate::model::ShardRef;
 use crate::model::coded::{Coded, Malformed, take_byte};
 use crate::model::column_coded::{put_numbers, take_numbers};
 use crate::model::{Column, FieldType, Window};

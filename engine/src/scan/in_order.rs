@@ -2,10 +2,11 @@
 //! [`MultiPassReader`] continues after the last row returned.
 
 use super::passes::{Passes, Position};
-use super::request::{ScanChunk, ScanGroup, TagFilter};
+use super::request::{ScanChunk, ScanGroup};
 use super::rows::{Merge, Reading, directed};
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::model::TagFilter;
 
 /// Reads the rows of one tag set in time order.
 pub struct InOrder {

@@ -36,16 +36,12 @@ pub mod source;
 pub mod tag_sets;
 pub mod window;
 
-pub use catalog::catalog;
-pub use partial::merge_partials;
-
 use std::collections::VecDeque;
 
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::pool::Reservation;
 use crate::shard::ShardView;
-
 use budget::Budget;
 use fold::Fold;
 use in_order::InOrder;
@@ -54,6 +50,9 @@ use request::{PartialColumn, ScanChunk, ScanGroup, ScanOutput, ScanRequest};
 use rows::{CHUNK_ROWS, Merge, Reading, TOP_ROWS_MAX, Top};
 use source::{FoundSeries, ShardSources, Sources};
 use tag_sets::{BlockKeeping, Members, TagSets};
+
+pub use catalog::catalog;
+pub use partial::merge_partials;
 
 /// Approximate setup cost in nanoseconds per column or call. A request can have thousands of them.
 const COLUMN_NS: u64 = 200;

@@ -10,11 +10,12 @@ use std::rc::Rc;
 
 use super::gather::RowAt;
 use super::projection::OutputRows;
-use super::request::{ScanChunk, ScanGroup, TagFilter};
+use super::request::{ScanChunk, ScanGroup};
 use super::rows::{Keys, Reading, SeriesRows, chunk_rows, directed, gathered};
 use super::source::{FoundSeries, Reads, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
+use crate::model::TagFilter;
 use crate::model::TimeRange;
 
 /// Number of rows sorted or copied between yield checks.

@@ -10,14 +10,7 @@
 //!
 //! Names are unescaped bytes.
 
-use crate::model::{Column, FieldType, ShardGroupId, ShardId, TimeRange, Value, Window};
-
-/// A shard to read, and the shard group whose field types it uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardRef {
-    pub shard: ShardId,
-    pub group: ShardGroupId,
-}
+use crate::model::{Column, FieldType, ShardRef, TagFilter, TimeRange, Value, Window};
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScanRequest {
@@ -150,32 +143,6 @@ pub struct PartialColumn {
     /// For `First` and `Last`, whether several series had a value at the selected timestamp. Exact for a
     /// single window; with several windows, it means that some of them may have a tie.
     pub tied: bool,
-}
-
-/// A condition on tags only. A missing tag is treated as the empty string.
-#[derive(Debug, Clone, PartialEq)]
-pub enum TagFilter {
-    Equal {
-        name: Vec<u8>,
-        value: Vec<u8>,
-    },
-    NotEqual {
-        name: Vec<u8>,
-        value: Vec<u8>,
-    },
-    /// An unanchored regular expression search. The coordinator has already validated the pattern.
-    Matches {
-        name: Vec<u8>,
-        pattern: String,
-    },
-    NotMatches {
-        name: Vec<u8>,
-        pattern: String,
-    },
-    And(Vec<TagFilter>),
-    Or(Vec<TagFilter>),
-    /// Matches all series or none.
-    Constant(bool),
 }
 
 impl TagFilter {

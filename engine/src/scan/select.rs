@@ -7,10 +7,10 @@ use std::cell::OnceCell;
 use std::future::Future;
 use std::pin::Pin;
 
-use super::request::TagFilter;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, Work, about_measurement};
+use crate::model::TagFilter;
 use crate::pace::Pace;
 use crate::postings::{Positions, intersect, subtract, union};
 use crate::tsm::TsmReader;

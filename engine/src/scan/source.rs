@@ -15,7 +15,6 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 
-pub use self::series::SeriesStream;
 use self::series::{Feed, Twin};
 use super::select::matching_positions;
 use crate::compact::file::ShardFile;
@@ -24,11 +23,13 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesPosition;
 use crate::index::tag_filter::TagMatcher;
+use crate::model::TagFilter;
 use crate::model::{Column, Field, FieldType, Rows, TimeRange, Value, versions};
 use crate::pace::Pace;
-use crate::scan::request::TagFilter;
 use crate::shard::{CacheView, ShardView};
 use crate::tsm::{BlockEntry, ColumnSummary, FieldId, KeySet, Statistics, TsmReader, UnlistedBlocks, Wanted};
+
+pub use self::series::SeriesStream;
 
 /// Returns the deletes that apply to a series in one file, given the series key.
 pub type Masks = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;

@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::budget::Budget;
-use super::request::{PartialKind, ScanGroup, ScanOutput, ScanRequest, TagFilter};
+use super::request::{PartialKind, ScanGroup, ScanOutput, ScanRequest};
 use super::rows::TOP_ROWS_MAX;
 use super::source::{FoundSeries, Reads, SeriesStream, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
+use crate::model::TagFilter;
 use crate::model::TagNames;
 
 /// Series lists may use `1 / BUDGET_DIVISOR` of the free budget.

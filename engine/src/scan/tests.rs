@@ -16,12 +16,13 @@ use crate::cache::Part;
 use crate::codec::Temperature;
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
+use crate::model::ShardRef;
+use crate::model::TagFilter;
 use crate::model::batch::put_value;
 use crate::model::{
     BatchBuilder, Column, FieldType, SeriesKey, ShardGroupId, ShardId, TimeRange, Value, Window, series_key,
 };
 use crate::pace::Pace;
-use crate::scan::request::ShardRef;
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 

@@ -94,9 +94,10 @@ fn count_below(times: &[i64], end: i64) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
     use crate::model::{TIME_MAX, TIME_MIN};
-    use proptest::prelude::*;
 
     #[test]
     fn without_windows_all_rows_are_one_run() {

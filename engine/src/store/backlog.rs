@@ -19,7 +19,7 @@ use crate::cache::Inserted;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::BACKLOG_BYTES_MAX;
-use crate::scan::request::ShardRef;
+use crate::model::ShardRef;
 use crate::wal::{WalReplay, folder};
 
 /// Deferred writes may use the write pool's size divided by this.

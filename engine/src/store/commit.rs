@@ -11,9 +11,9 @@ use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
+use crate::model::ShardRef;
 use crate::model::{ShardId, Version};
 use crate::pool::Reservation;
-use crate::scan::request::ShardRef;
 use crate::wait::Signal;
 use crate::wal::Entry;
 

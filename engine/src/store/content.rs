@@ -4,10 +4,10 @@ use super::Store;
 use crate::coded_struct;
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::model::ShardRef;
 use crate::model::column::{Column, ColumnData};
 use crate::model::series_key;
 use crate::model::versions::is_version;
-use crate::scan::request::ShardRef;
 use crate::tsm::{BlockRows, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
 
 /// The number of values in a shard and the wrapping sum of their hashes.

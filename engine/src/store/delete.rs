@@ -27,7 +27,7 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::SORT_RUN_MAX;
 use crate::model::ShardId;
-use crate::scan::request::ShardRef;
+use crate::model::ShardRef;
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
 use crate::together::together;

@@ -13,8 +13,8 @@ use crate::compact::merge::{Kept, Merge};
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
+use crate::model::ShardRef;
 use crate::model::{ShardId, Version};
-use crate::scan::request::ShardRef;
 use crate::shard::{FileSet, Shard};
 
 /// An export expires after this long without a read.

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 use super::Store;
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::model::ShardRef;
 use crate::model::{Batch, Version};
-use crate::scan::request::ShardRef;
 use crate::wal::{Entry, WalReplay};
 
 /// Span of HLC time for which the last writes in an orphaned WAL are retained in memory, because that WAL is

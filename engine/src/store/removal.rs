@@ -12,7 +12,7 @@ use std::rc::Rc;
 use super::Store;
 use crate::disk::{Disk, Removed};
 use crate::error::{Error, Result};
-use crate::scan::request::ShardRef;
+use crate::model::ShardRef;
 use crate::shard::{Shard, remove_directory};
 
 const RETRY_NS: u64 = 10 * 1_000_000_000;

@@ -16,8 +16,8 @@ use crate::error::{Error, Result};
 use crate::index::registrar::read_types;
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
+use crate::model::ShardRef;
 use crate::model::{Batch, ShardGroupId, ShardId};
-use crate::scan::request::ShardRef;
 use crate::together::together;
 use crate::wal::{Entry, WalReplay};
 

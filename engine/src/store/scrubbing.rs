@@ -9,7 +9,7 @@ use super::Store;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::ShardId;
-use crate::scan::request::ShardRef;
+use crate::model::ShardRef;
 use crate::tsm::Scrub;
 
 /// At this rate a core scrubs a terabyte in three days, using about 1% of its time.

@@ -3,9 +3,9 @@
 use super::Store;
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::model::ShardRef;
 use crate::model::series_key;
 use crate::pace::Pace;
-use crate::scan::request::ShardRef;
 use crate::stats::{ShardStats, ShardsStats};
 
 /// Approximate cost of hashing and recording one measurement name.

@@ -3,13 +3,15 @@
 //!
 //! Eviction uses the CLOCK (second chance) algorithm.
 
-use super::index::IndexPage;
-use super::open_file::OpenFiles;
-use super::tag_page::TagPage;
-use hashbrown::HashMap;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+
+use hashbrown::HashMap;
+
+use super::index::IndexPage;
+use super::open_file::OpenFiles;
+use super::tag_page::TagPage;
 
 /// A cache entry that was read from or written to a file. Pages and chunks have been verified, whereas blocks
 /// are verified lazily.

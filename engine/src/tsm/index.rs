@@ -27,6 +27,10 @@
 //! ```
 //! Pages are LZ4-compressed on disk if that saves space, because keys share more than their prefixes.
 
+use std::collections::VecDeque;
+use std::ops::{Deref, Range};
+use std::rc::Rc;
+
 use super::block::{BLOCK_ROWS_MAX, BlockExtent, BlockShape, GroupChunks, take_chunks};
 use crate::codec::DecodeError;
 use crate::codec::varint::{
@@ -34,10 +38,8 @@ use crate::codec::varint::{
     take_varint,
 };
 use crate::model::TimeRange;
+
 pub(super) use crate::model::batch::shared_prefix;
-use std::collections::VecDeque;
-use std::ops::{Deref, Range};
-use std::rc::Rc;
 
 /// Target page size. A series lookup reads one page, but smaller pages enlarge the in-memory top level.
 pub const PAGE_BYTES: usize = 16 << 10;

@@ -67,6 +67,8 @@ pub mod writer;
 #[cfg(test)]
 mod tests;
 
+use tags::KEY_PREFIX_BYTES;
+
 pub use block::{BLOCK_ROWS_MAX, BlockRows};
 pub use block_cache::BlockCache;
 pub use footer::FileMeta;
@@ -76,7 +78,6 @@ pub use reader::{ColumnSummary, SeriesCursor, SeriesEntry, TagValues, TsmReader,
 pub use schema::Schema;
 pub use scrub::Scrub;
 pub use statistics::{Extent, Statistics, sum_of_floats};
-use tags::KEY_PREFIX_BYTES;
 pub use writer::TsmWriter;
 
 /// Identifies a field (measurement, name and type) within one file.

@@ -5,8 +5,10 @@ mod blocks;
 mod cursor;
 mod tag_values;
 
-pub use cursor::SeriesCursor;
-pub use tag_values::TagValues;
+use std::cell::OnceCell;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
 
 use super::block_cache::{BlockCache, Cached};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC};
@@ -25,10 +27,9 @@ use crate::error::{Error, Result};
 use crate::model::{FieldType, TimeRange};
 use crate::pace::Pace;
 use crate::postings::{self, Positions};
-use std::cell::OnceCell;
-use std::collections::VecDeque;
-use std::ops::Range;
-use std::rc::Rc;
+
+pub use cursor::SeriesCursor;
+pub use tag_values::TagValues;
 
 /// Bytes read from the end of a file when opening it. This usually includes the top level.
 const TAIL_BYTES: u64 = 16 << 10;

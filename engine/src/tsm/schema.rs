@@ -10,6 +10,10 @@
 //! Fields are listed in order of first use, and a field's ID is its index in the list. Each field name is
 //! therefore stored only once.
 
+use std::cell::OnceCell;
+
+use hashbrown::HashMap;
+
 use super::FieldId;
 use super::index::{put_key, take_key};
 use super::tags::TagKey;
@@ -17,8 +21,6 @@ use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_length, take_u32, take_u64};
 use crate::model::FieldType;
 use crate::model::versions::is_version;
-use hashbrown::HashMap;
-use std::cell::OnceCell;
 
 /// One measurement of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -205,8 +205,9 @@ fn take_floats(bytes: &mut &[u8]) -> Result<Option<Extent<f64>>, DecodeError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn check(values: Values<'_>, field_type: FieldType, count: usize, places: Option<Places>) -> usize {
         let statistics = statistics_of(values);

@@ -1,12 +1,13 @@
 //! Reads a tag page, either sequentially or by key lookup through restart points. See `tags.rs` for the
 //! format.
 
+use std::cell::OnceCell;
+use std::cmp::Ordering;
+
 use super::index::take_key;
 use crate::codec::DecodeError;
 use crate::codec::varint::{take_bytes, take_count, take_length};
 use crate::model::batch::shared_prefix;
-use std::cell::OnceCell;
-use std::cmp::Ordering;
 
 /// Keys per restart point. A lookup scans half this many on average, at about 3 ns each.
 const KEYS_A_MARK: usize = 32;
@@ -156,9 +157,10 @@ pub fn take_entry<'a>(bytes: &mut &'a [u8], key: &mut Vec<u8>) -> Result<&'a [u8
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
     use crate::tsm::tags::{TagBuilder, key_prefix};
-    use proptest::prelude::*;
 
     proptest! {
         /// Covers keys before, at and after restart points, and absent keys that are a prefix or an extension

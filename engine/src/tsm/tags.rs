@@ -8,14 +8,16 @@
 //!                 · positions (see postings.rs)
 //! ```
 
+use std::hash::BuildHasher;
+
+use hashbrown::HashTable;
+
 use super::index::{PAGE_BYTES, put_key};
 use super::schema::TagPageEntry;
 use super::tag_page::{take_entry, visit_page};
 use crate::codec::DecodeError;
 use crate::codec::varint::put_varint;
 use crate::postings;
-use hashbrown::HashTable;
-use std::hash::BuildHasher;
 
 /// Length of the key prefix that precedes the tag value.
 pub const KEY_PREFIX_BYTES: usize = 6;
@@ -386,9 +388,11 @@ impl Entries {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
 
     type Want = BTreeMap<Vec<u8>, Vec<u32>>;
 

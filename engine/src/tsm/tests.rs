@@ -2,15 +2,17 @@
 
 #![cfg(feature = "sim")]
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_lite::future::block_on;
+use proptest::prelude::*;
+
 use super::*;
 use crate::Error;
 use crate::codec::Temperature;
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 use crate::model::{Column, ColumnData, FieldType, TimeRange, Value, series_key};
-use futures_lite::future::block_on;
-use proptest::prelude::*;
-use std::collections::{BTreeMap, BTreeSet};
 
 const SECOND: i64 = 1_000_000_000;
 const PATH: &str = "data/1.tsm";

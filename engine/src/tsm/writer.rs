@@ -5,6 +5,10 @@
 //! across calls. The writer holds a write buffer, one index page, the top level and the tag postings in
 //! memory (see [`TsmWriter::memory_bytes`]).
 
+use std::rc::Rc;
+
+use hashbrown::HashMap;
+
 use super::block::{
     BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockShape, put_chunks,
 };
@@ -23,8 +27,6 @@ use crate::error::{Error, Result};
 use crate::limits::rows_max;
 use crate::model::{Column, ColumnData, FieldType, Version, series_key};
 use crate::pace::Pace;
-use hashbrown::HashMap;
-use std::rc::Rc;
 
 /// The size of each disk write: large enough for full disk throughput, and small enough for a core's memory
 /// budget.

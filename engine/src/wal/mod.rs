@@ -20,9 +20,6 @@ mod watermark;
 
 use std::cell::{Cell, RefCell};
 
-pub use entry::{ENTRY_HEADER_BYTES, Entry, entries_of, record_of};
-pub use replay::{ReplayedGroup, WalReplay};
-
 use crate::disk::{BLOCK_BYTES, Disk, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::journal::{Journal, JournalOptions};
@@ -30,6 +27,9 @@ use crate::model::ShardId;
 use crate::wait::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
+
+pub use entry::{ENTRY_HEADER_BYTES, Entry, entries_of, record_of};
+pub use replay::{ReplayedGroup, WalReplay};
 
 /// The layout and size limit of a WAL.
 #[derive(Debug, Clone, Copy)]

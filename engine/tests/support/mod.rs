@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use futures_lite::future::{block_on, or};
 use tidemark_engine::cache::Part;
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{
     Batch, BatchBuilder, Field, FieldType, Rows, SeriesKey, ShardGroupId, ShardId, Value, Version,
 };
 use tidemark_engine::pace::Pace;
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::shard::ShardView;
 use tidemark_engine::store::{ShardWrite, Step, Store, StoreOptions, WriteOutcome};
 use tidemark_engine::tsm::Wanted;

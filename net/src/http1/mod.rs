@@ -35,16 +35,16 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 
-pub use address::query;
-pub use answer::{Answer, ChunkSender, answer_length};
-pub use body::{Body, Encoding, Pieces, RequestBody, content_length, lacks_length};
-pub use hangup::Cancellation;
-
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::pool::Pool;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
+
+pub use address::query;
+pub use answer::{Answer, ChunkSender, answer_length};
+pub use body::{Body, Encoding, Pieces, RequestBody, content_length, lacks_length};
+pub use hangup::Cancellation;
 
 /// The open connections of one core; cheap to clone.
 #[derive(Clone)]

@@ -18,6 +18,7 @@ use super::{BoxStream, Connecting, Connector, Listener, Peer, Stream};
 mod network;
 
 use network::Road;
+
 pub use network::{HostConnector, Network};
 
 /// Bytes buffered per direction before a writer blocks, like a socket's send buffer.
@@ -267,9 +268,10 @@ impl Listener for PipeListener {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures_lite::future::{block_on, zip};
     use futures_lite::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
 
     #[test]
     fn bytes_arrive_in_order_whatever_the_seed() {

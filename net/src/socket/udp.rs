@@ -143,9 +143,10 @@ fn overflow_count(header: &libc::msghdr) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::UdpSocket;
     use std::os::fd::AsFd;
+
+    use super::*;
 
     fn pair() -> (UdpSocket, UdpSocket) {
         let receiver = UdpSocket::bind("127.0.0.1:0").expect("bind");

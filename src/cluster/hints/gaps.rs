@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, remove_journal};
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{self, Coded, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::wait::{Gate, Signal};
 use tidemark_engine::{Error, Result, coded_struct};
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::coded::{Coded, whole};
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId};
 
 use super::super::writes::{Asked, Taken, batches_of};
@@ -12,7 +13,6 @@ use super::*;
 use crate::meta::apply::apply;
 use crate::meta::{Command, Data};
 use crate::runtime::sim::Simulation;
-use tidemark_engine::model::coded::{Coded, whole};
 
 /// Mock peers of node 1. They accept writes while they are up.
 #[derive(Default)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::ShardId;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{Coded, Malformed, take_byte};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::store::Content;
 use tidemark_engine::{Error, Result};
 

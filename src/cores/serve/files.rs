@@ -6,8 +6,8 @@ use std::rc::Rc;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{Version, coded};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::{Error, Result};
 
 use super::Server;

@@ -153,12 +153,13 @@ impl From<Group> for ShardGroupInfo {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::model::TimeRange;
+
     use super::super::super::apply::apply;
     use super::super::tests::commands;
     use super::super::{decode_command, decode_data, encode_data};
     use super::*;
     use crate::meta::Command;
-    use tidemark_engine::model::TimeRange;
 
     /// Metadata written by the last format 2 release after applying [`commands`], except those added later,
     /// and the `CreateShardGroup` in the test below.

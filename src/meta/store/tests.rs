@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
+use tidemark_engine::disk::BLOCK_BYTES;
+use tidemark_engine::disk::sim::SimDisk;
+
 use super::*;
 use crate::meta::codec::tests::commands;
 use crate::meta::{Command, MetaError, MetaStore, NoLink};
 use crate::runtime::Runtime;
 use crate::runtime::sim::Simulation;
-use tidemark_engine::disk::BLOCK_BYTES;
-use tidemark_engine::disk::sim::SimDisk;
 
 fn create(name: &str) -> Command {
     Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true }

@@ -10,7 +10,7 @@ use futures_lite::future::block_on;
 use tidemark_engine::disk::plain::PlainDisk;
 use tidemark_engine::disk::remove_own_files;
 use tidemark_engine::journal::Damage;
-use tidemark_engine::scan::request::ShardRef;
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::{MARK_ALONE, Placement, Store, StoreOptions};
 
 use super::super::Result;

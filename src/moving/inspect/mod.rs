@@ -25,10 +25,9 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use place::Place;
-
 use super::Result;
 use super::flags::Flags;
+use place::Place;
 
 const HELP: &str = "\
 Tells what is in the data folder of a stopped server, or in a backup. Nothing there is changed.

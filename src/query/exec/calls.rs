@@ -9,7 +9,6 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
 use crate::influxql::ast::Fill;
-
 use crate::query::control::Control;
 use crate::query::error::Result;
 use crate::query::functions::fill::{self, Filler};

@@ -16,7 +16,6 @@ use std::rc::Rc;
 use tidemark_engine::model::{Column, Value};
 
 use crate::influxql::ast::Fill;
-
 use crate::query::control::Control;
 use crate::query::error::{QueryError, Result};
 use crate::query::exec::project;

@@ -13,14 +13,13 @@ use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::filter::selected_rows;
 use tidemark_engine::scan::request::{PartialCall, PartialColumn, ScanGroup, ScanOutput, ScanRequest};
 
-use crate::influxql::ast::Fill;
-
 use super::edges::Edges;
 use super::heap;
 use super::lanes::Way;
 use super::merge::{Merged, MergedScan};
 use super::selected;
 use super::series_limit::{self, RowCap};
+use crate::influxql::ast::Fill;
 use crate::query::control::Control;
 use crate::query::error::Result;
 use crate::query::exec::SelectStream;

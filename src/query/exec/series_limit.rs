@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::{TagNames, TimeRange};
 use tidemark_engine::pace::Pace;
 use tidemark_engine::scan::first::tag_set_place;
-use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, ScanRequest, SeriesOrder, TagFilter,
-};
+use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanRequest, SeriesOrder};
 
 use crate::query::control::Limits;
 use crate::query::error::{QueryError, Result};

@@ -281,9 +281,10 @@ fn text(row: &Row, column: usize) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tidemark_engine::model::Value;
     use tidemark_engine::scan::request::ScanGroup;
+
+    use super::*;
 
     fn plain(descending: bool) -> TieOrder {
         TieOrder { texts: Vec::new(), ranges: vec![TimeRange::ALL], descending, is_edge: false }

@@ -5,7 +5,6 @@
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use crate::influxql::ast::Fill;
-
 use crate::query::control::Control;
 use crate::query::error::{QueryError, Result};
 use crate::query::functions::Points;

@@ -6,12 +6,11 @@
 
 use std::sync::Arc;
 
-use crate::influxql::ast::{BinaryOp, Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
-
 use super::columns::text;
 use super::condition::{self, Bounds, Clock, go_type, reduce};
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
+use crate::influxql::ast::{BinaryOp, Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
 use crate::query::error::{QueryError, Result};
 use crate::query::window::{Interval, MAX_TIME, MIN_TIME};
 use crate::time_zone::Zone;

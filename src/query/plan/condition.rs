@@ -2,11 +2,10 @@
 //!
 //! Time comparisons are always intersected, even when they are joined by OR.
 
-use crate::influxql::ast::{BinaryOp, Call, Expr};
-
 use super::columns::text;
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
+use crate::influxql::ast::{BinaryOp, Call, Expr};
 use crate::query::error::{QueryError, Result};
 use crate::time_zone::Zone;
 

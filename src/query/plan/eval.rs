@@ -5,7 +5,6 @@ use tidemark_engine::scan::filter::{Division, Program, SeriesProgram};
 use tidemark_engine::scan::request::{BinaryOp as ScanOp, Expr as ScanExpr};
 
 use crate::influxql::ast::{BinaryOp, Expr, VarRef};
-
 use crate::query::error::{QueryError, Result};
 
 /// An expression over the columns of a [`crate::query::rows::RowBatch`], compiled once.

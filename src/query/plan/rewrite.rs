@@ -6,18 +6,16 @@ use std::future::Future;
 use std::pin::Pin;
 
 use hashbrown::HashMap;
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::pace::Pace;
-use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, TagFilter,
-};
-
-use crate::influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind};
-use crate::influxql::regex::Pattern;
+use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema};
 
 use super::columns::{field_name, text};
 use super::compile::{Compiled, CompiledSource};
 use super::types::{Type, data_type, is_math_function, type_of};
+use crate::influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind};
+use crate::influxql::regex::Pattern;
 use crate::query::control::Limits;
 use crate::query::error::{QueryError, Result};
 use crate::query::source::catalogs::{merge_catalogs, merge_schemas};

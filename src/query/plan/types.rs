@@ -1,8 +1,8 @@
 //! Type inference and type checking for expressions.
 
-use crate::influxql::ast::{Binary, BinaryOp, Call, DataType, Expr};
 use tidemark_engine::model::FieldType;
 
+use crate::influxql::ast::{Binary, BinaryOp, Call, DataType, Expr};
 use crate::query::error::{QueryError, Result};
 
 /// The type of an expression.

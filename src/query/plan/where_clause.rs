@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::Value;
-use tidemark_engine::scan::request::{Expr as ScanExpr, TagFilter};
-
-use crate::influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef};
+use tidemark_engine::scan::request::Expr as ScanExpr;
 
 use super::eval::{scan_expr, scan_op};
 use super::rewrite::{MeasurementAt, ResolvedSource, type_in};
 use super::types::{Type, data_type};
+use crate::influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef};
 use crate::query::error::Result;
 use crate::query::tag_filter::matching;
 

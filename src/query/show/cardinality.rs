@@ -8,15 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidemark_engine::model::{TimeRange, series_key};
 use tidemark_engine::pace::sorted::{let_go, union};
 
+use super::catalog::{self, Condition, Names};
+use super::tags::keys_matching;
+use super::{ROW_NS, Request};
 use crate::influxql::ast::{CardinalityOf, Dimension, Expr, ShowCardinality};
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{Cell, Cut, ResultSink, Series};
 use crate::query::source::DataSource;
 use crate::query::tag_filter::refuse_compared_names;
-
-use super::catalog::{self, Condition, Names};
-use super::tags::keys_matching;
-use super::{ROW_NS, Request};
 
 pub async fn cardinality(
     statement: &ShowCardinality,

@@ -1,11 +1,13 @@
 //! Sends schema queries to all cores and merges the replies.
 
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::pace::sorted::sorted;
 use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanCost, SeriesOrder, TagFilter,
+    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanCost, SeriesOrder,
 };
 
+use super::Request;
 use crate::influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use crate::influxql::regex::Pattern;
 use crate::query::error::{QueryError, Result};
@@ -14,8 +16,6 @@ use crate::query::plan::rewrite::place_of;
 use crate::query::source::catalogs::merge_catalogs;
 use crate::query::source::{DataSource, Place};
 use crate::query::tag_filter::{self, tag_filter};
-
-use super::Request;
 
 /// The measurements that a FROM clause selects.
 #[derive(Debug, Default)]

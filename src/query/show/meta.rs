@@ -2,10 +2,10 @@
 
 use tidemark_engine::model::NodeId;
 
-use crate::cores::Reject;
 use crate::influxql::display::rfc3339;
 use crate::influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
 use crate::meta::{Data, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
+use crate::query::Reject;
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{Cell, ResultSink, Series};
 

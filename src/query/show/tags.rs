@@ -7,14 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tidemark_engine::model::{TimeRange, series_key};
 
+use super::catalog::{self, Condition, Names};
+use super::{Page, ROW_NS, Request, send};
 use crate::influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, TagKeyMatch};
 use crate::influxql::regex::Pattern;
 use crate::query::error::{QueryError, Result};
 use crate::query::result::{Cell, Cut, ResultSink};
 use crate::query::source::DataSource;
-
-use super::catalog::{self, Condition, Names};
-use super::{Page, ROW_NS, Request, send};
 
 pub async fn tag_keys(
     statement: &ShowTagKeys,

@@ -22,12 +22,12 @@ use std::time::Duration;
 
 use futures_lite::future::{poll_once, zip};
 use hashbrown::HashMap;
+use tidemark_engine::model::ShardRef;
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::{NodeId, ShardId, TimeRange};
 use tidemark_engine::pace::Pace;
 use tidemark_engine::pace::sorted::let_go;
-use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef, TagFilter,
-};
+use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
 use tidemark_engine::together::together;
 use tidemark_engine::{Error, Result as EngineResult};
 

@@ -150,9 +150,10 @@ impl Kept {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use tidemark_engine::model::TagFilter;
     use tidemark_engine::model::TimeRange;
-    use tidemark_engine::scan::request::TagFilter;
+
+    use super::*;
 
     fn question(measurement: &str) -> Question {
         let (node, measurement) = (NodeId(1), measurement.into());

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use tidemark_engine::Result as EngineResult;
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::{Column, FieldType, TimeRange, Value, series_key};
 use tidemark_engine::scan::filter::{Division, Program, Verdict};
 use tidemark_engine::scan::partial::PartialTable;
 use tidemark_engine::scan::request::{
     CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanChunk, ScanColumn, ScanCost, ScanGroup,
-    ScanOutput, ScanRequest, TagFilter,
+    ScanOutput, ScanRequest,
 };
 
 use super::{ChunkStream, DataSource, Place};

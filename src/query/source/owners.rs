@@ -5,8 +5,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::{NodeId, TimeRange};
-use tidemark_engine::scan::request::ShardRef;
 
 use crate::cluster::NodeState;
 use crate::cores::Lag;

@@ -19,9 +19,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{Malformed, bytes_of, whole};
 use tidemark_engine::model::{NodeId, TimeRange};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
+use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
 use tidemark_engine::together::together;
 use tidemark_engine::{Error, Result};
 

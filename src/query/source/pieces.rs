@@ -3,8 +3,9 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{Coded, Malformed, bytes_of, take_byte};
-use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest, ShardRef};
+use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
 use tidemark_engine::{Error, coded_struct};
 
 use crate::cluster::{Answer, CallError};

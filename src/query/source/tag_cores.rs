@@ -6,9 +6,9 @@
 use std::hash::BuildHasher;
 
 use hashbrown::{DefaultHashBuilder, HashMap};
+use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::series_key;
 use tidemark_engine::pace::Pace;
-use tidemark_engine::scan::request::TagFilter;
 
 /// The maximum number of series indexed per core.
 pub const SERIES_MAX: usize = 4096;

@@ -128,8 +128,9 @@ fn in_utf8(mut reader: Box<dyn BufRead>) -> io::Result<Box<dyn BufRead>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::io::Write;
+
+    use super::*;
 
     fn lines(source: &mut Source) -> Vec<(String, u64)> {
         let (mut line, mut all) = (Vec::new(), Vec::new());

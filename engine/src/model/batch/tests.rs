@@ -1,8 +1,9 @@
 //! Tests that batches round-trip and that malformed input never causes a panic.
 
+use proptest::prelude::*;
+
 use super::*;
 use crate::model::{Value, series_key};
-use proptest::prelude::*;
 
 fn sample() -> Batch {
     let mut builder = BatchBuilder::new();

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::Error;
+use crate::model::TagFilter;
 use crate::model::coded::{bytes_of, whole};
 use crate::model::{ColumnData, ShardGroupId, ShardId, StringColumn, TimeRange, Value};
 

@@ -3,8 +3,8 @@
 //! Requests are distributed to the cores and pruned like local queries. The coordinator receives a keepalive
 //! every second. If it disconnects, the work is canceled.
 
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coded::{Coded, bytes_of, whole};
-use tidemark_engine::scan::request::ShardRef;
 use tidemark_engine::{Error, Result as EngineResult};
 
 use super::{ByCore, FanOut, HINTS_MAX, NEWS_MAX};

@@ -1,0 +1,27 @@
+//! Conditions that select series by their tags.
+
+/// A condition on tags only. A missing tag is treated as the empty string.
+#[derive(Debug, Clone, PartialEq)]
+pub enum TagFilter {
+    Equal {
+        name: Vec<u8>,
+        value: Vec<u8>,
+    },
+    NotEqual {
+        name: Vec<u8>,
+        value: Vec<u8>,
+    },
+    /// An unanchored regular expression search. The coordinator has already validated the pattern.
+    Matches {
+        name: Vec<u8>,
+        pattern: String,
+    },
+    NotMatches {
+        name: Vec<u8>,
+        pattern: String,
+    },
+    And(Vec<TagFilter>),
+    Or(Vec<TagFilter>),
+    /// Matches all series or none.
+    Constant(bool),
+}
