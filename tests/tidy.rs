@@ -33,10 +33,10 @@ const GLOMMIO: [&str; 9] = [
     "engine/src/disk/buffer.rs",
     "engine/src/disk/uring.rs",
     "net/src/socket/uring.rs",
-    "src/runtime/glommio.rs",
+    "src/runtime/glommio/mod.rs",
     "src/runtime/glommio/alarm.rs",
-    "src/runtime/glommio/awake.rs",
-    "src/runtime/glommio/beats.rs",
+    "src/runtime/glommio/spin.rs",
+    "src/runtime/glommio/heartbeat.rs",
     "src/runtime/glommio/short_query.rs",
     "src/runtime/glommio/ticker.rs",
 ];

@@ -10,7 +10,7 @@ use tidemark_engine::cache::{Cache, Part, ReusedRows};
 use tidemark_engine::index::active::{ActiveIndex, sorted_positions};
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, Value, series_key};
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
 
 const ROWS: usize = 10_000;
 

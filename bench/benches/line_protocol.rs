@@ -8,10 +8,10 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use tidemark::line_protocol::{Flow, Options, Parser, Point, Precision, Refusal, Scratch, Sink, Step};
-use tidemark::meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 use tidemark::write::router::Router;
 use tidemark_engine::model::{ShardGroupId, ShardId};
+use tidemark_line_protocol::{Flow, Options, Parser, Point, Precision, Refusal, Scratch, Sink, Step};
+use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 const LINES: usize = 10_000;
 const START: i64 = 1_451_606_400_000_000_000;

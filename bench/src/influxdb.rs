@@ -1,14 +1,13 @@
 //! `influxdb`: quickly generates an InfluxDB data directory of any size, as input for `tidemarkd
 //! import-influxdb`.
 
-use std::fs;
-use std::io;
 use std::path::PathBuf;
+use std::{fs, io};
 
 use clap::Args;
-use tidemark::influxdb::catalogue::{Catalogue, Database, Group, Policy, Shard};
-use tidemark::influxdb::tsm_writer::TsmWriter;
 use tidemark_engine::model::ColumnData;
+use tidemark_tools::tsm1::meta::{Catalogue, Database, Group, Policy, Shard};
+use tidemark_tools::tsm1::tsm_writer::TsmWriter;
 
 const SECOND: i64 = 1_000_000_000;
 const WEEK: i64 = 7 * 86_400 * SECOND;

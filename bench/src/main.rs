@@ -10,11 +10,11 @@ mod hostile;
 mod influxdb;
 mod ingest;
 mod mixed;
-mod moving;
 mod process;
 mod queries;
 mod query;
 mod report;
+mod shiftable_body;
 mod workload;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};

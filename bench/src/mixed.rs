@@ -20,13 +20,12 @@ use clap::Args;
 use hdrhistogram::Histogram;
 
 use crate::client::{Client, encode};
-use crate::moving::Moving;
 use crate::process::{Process, set_thread_nice, stolen_ticks};
-use crate::queries;
 use crate::query::path;
 use crate::report::Report;
+use crate::shiftable_body::Moving;
 use crate::workload::{self, Random, Shape};
-use crate::{Dialect, Target};
+use crate::{Dialect, Target, queries};
 
 /// The number of time steps generated in memory.
 const STEPS_MADE: u32 = 400;

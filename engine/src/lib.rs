@@ -17,7 +17,6 @@ pub mod index;
 pub mod journal;
 pub mod limits;
 pub mod model;
-pub mod pace;
 pub mod pool;
 pub mod postings;
 mod prefetch;
@@ -25,9 +24,8 @@ pub mod scan;
 pub mod shard;
 pub mod stats;
 pub mod store;
-pub mod together;
+pub mod task;
 pub mod tsm;
-pub mod wait;
 pub mod wal;
 
 pub use error::{Error, Result};

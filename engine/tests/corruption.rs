@@ -5,7 +5,7 @@ use futures_lite::future::block_on;
 use tidemark_engine::Error;
 use tidemark_engine::codec::Temperature;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
 use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
 
 use crate::tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};

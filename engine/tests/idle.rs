@@ -5,9 +5,8 @@ use std::task::Poll;
 use futures_lite::future::{block_on, zip};
 use tidemark_engine::Error;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::BatchBuilder;
 use tidemark_engine::model::batch::put_value;
-use tidemark_engine::model::{FieldType, SeriesKey, TimeRange, Value};
+use tidemark_engine::model::{BatchBuilder, FieldType, SeriesKey, TimeRange, Value};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Step, Store, StoreOptions};
 
 use crate::support::{

@@ -3,14 +3,14 @@
 
 mod corruption;
 mod crash;
-mod damage;
 mod faults;
 mod formats;
 mod idle;
 mod oracle;
 mod overwrites;
 mod removal;
-mod start;
+mod startup;
+mod store_corruption;
 mod support;
 mod tsm_sample;
 mod wear;

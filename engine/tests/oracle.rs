@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 use futures_lite::future::{block_on, zip};
 use proptest::prelude::*;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::{FieldType, ShardGroupId, TimeRange};
+use tidemark_engine::model::{FieldType, ShardGroupId, TagFilter, TimeRange};
 use tidemark_engine::store::{DeleteRequest, Store};
 
 use crate::support::scan::scan;

@@ -13,9 +13,7 @@ use tidemark_engine::Result;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::{TimeRange, Version, series_key};
+use tidemark_engine::model::{ShardRef, TagFilter, TimeRange, Version, series_key};
 use tidemark_engine::store::{DeleteRequest, MARK_ALONE, ShardWrite, Store, StoreOptions};
 
 use crate::support::scan::scan;

@@ -1,7 +1,6 @@
 //! The crate's error type.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 

@@ -1,16 +1,17 @@
 //! The server's process: flags → configuration → server::run; nothing else.
 
-// These macros panic on a closed pipe; see the `print` module.
+// These macros panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tidemark::config::{ConfigError, Effective, Secrets};
 use tidemark::http::INFLUXDB_VERSION;
-use tidemark::runtime::allocator::keep_freed_memory;
 use tidemark::server::{self, RunOptions};
-use tidemark::{BUILD_BRANCH, BUILD_COMMIT, errln, moving, out, outln};
+use tidemark::{BUILD_BRANCH, BUILD_COMMIT};
+use tidemark_cli::{errln, out, outln};
+use tidemark_config::{ConfigError, Effective, Secrets};
+use tidemark_runtime::allocator::keep_freed_memory;
 
 /// Freed on another core than it was made on: heaps of their own per thread keep that cheap.
 #[global_allocator]
@@ -97,11 +98,11 @@ fn main() -> ExitCode {
             outln!("serves the interface of InfluxDB v{INFLUXDB_VERSION}");
             Ok(())
         }
-        "backup" => return moving::backup(&arguments),
-        "restore" => return moving::restore(&arguments, found_config),
-        "inspect" => return moving::inspect(&arguments, found_config),
-        "move-in" => return moving::move_in(&arguments, found_config),
-        "move-out" => return moving::move_out(&arguments, found_config),
+        "backup" => return tidemark_tools::backup(&arguments),
+        "restore" => return tidemark_tools::restore(&arguments, found_config),
+        "inspect" => return tidemark_tools::inspect(&arguments, found_config),
+        "move-in" => return tidemark_tools::move_in(&arguments, found_config),
+        "move-out" => return tidemark_tools::move_out(&arguments, found_config),
         "help" => {
             out!("{HELP}");
             Ok(())

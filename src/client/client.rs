@@ -1,11 +1,10 @@
 //! The blocking client: settings, requests and retries.
 
 use std::borrow::Borrow;
-use std::fmt;
 use std::io::Read;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, SystemTime};
+use std::{fmt, thread};
 
 use ureq::Agent;
 use ureq::http::{Request, Response};

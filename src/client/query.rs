@@ -4,10 +4,9 @@
 //! in memory at a time.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io::{BufReader, Read};
 use std::marker::PhantomData;
-use std::vec;
+use std::{fmt, vec};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -8,7 +8,8 @@ use base64::prelude::BASE64_STANDARD;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use ureq::http::{HeaderMap, Request, request::Builder};
+use ureq::http::request::Builder;
+use ureq::http::{HeaderMap, Request};
 
 use crate::Error;
 

@@ -2,10 +2,9 @@
 
 use std::vec;
 
-use serde::Deserializer;
 use serde::de::value::{Error as DeError, SeqDeserializer};
 use serde::de::{DeserializeOwned, DeserializeSeed, Error as _, IntoDeserializer, MapAccess, Visitor};
-use serde::forward_to_deserialize_any;
+use serde::{Deserializer, forward_to_deserialize_any};
 
 use crate::{Error, Series, Value};
 

@@ -7,41 +7,25 @@
 //! [`Peers`] is the client and [`Server`] the server. Both build on `tidemark_net::rpc`, authenticate with
 //! [`RpcAuth`], and treat bodies as opaque. Each core has its own connections.
 
-mod access;
-pub mod call;
-pub mod clock;
-pub mod compare;
-mod greeter;
-pub mod hints;
-pub mod outside;
-mod peer;
-mod peers;
-pub mod raft_link;
-mod server;
-pub mod shard_copy;
-pub mod split;
-mod spread;
-#[cfg(all(test, feature = "sim"))]
-mod tests;
-mod told;
-pub mod types;
-pub mod watch;
-pub mod writes;
+pub mod handoff;
+pub mod meta;
+pub mod repair;
+pub mod replication;
+pub mod rpc;
 
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
+use tidemark_meta::Data;
+use tidemark_runtime::LocalFuture;
 
-use crate::meta::Data;
-use crate::runtime::LocalFuture;
-
-pub use access::{Access, NodeTls};
-pub use call::Call;
-pub use greeter::Greeter;
-pub use peers::Peers;
-pub use server::Server;
+pub use rpc::auth::{Access, NodeTls};
+pub use rpc::handshake::Greeter;
+pub use rpc::method::Call;
+pub use rpc::peers::Peers;
+pub use rpc::server::Server;
 
 /// One core's RPC client for the other nodes.
 pub trait Nodes: 'static {

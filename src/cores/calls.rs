@@ -9,10 +9,10 @@ use std::task::{Context, Poll};
 
 use tidemark_engine::{Error, Result};
 use tidemark_net::pool::Reservation;
+use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use super::cancelled::{Cancelled, part, until_cancelled};
+use super::cancellation::{Cancelled, part, until_cancelled};
 use super::{CoreReply, CoreRequest, Message};
-use crate::runtime::{LocalFuture, Priority, Runtime};
 
 /// A reply that has not arrived yet. If this is dropped early, a task holds the credit until the reply
 /// arrives or the request is cancelled.
@@ -126,9 +126,9 @@ pub(super) mod tests {
     use tidemark_engine::model::TimeRange;
     use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
     use tidemark_net::pool::Pool;
+    use tidemark_runtime::Door;
 
     use super::*;
-    use crate::runtime::Door;
 
     /// A runtime that collects spawned tasks without running them.
     #[derive(Default)]

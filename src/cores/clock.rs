@@ -8,8 +8,7 @@
 //! node field breaks the tie.
 
 use tidemark_engine::model::{NodeId, Version};
-
-use crate::runtime::Gauges;
+use tidemark_runtime::Gauges;
 
 /// Bits of a version's node field that hold the node id, which starts at 1. The core index is stored above
 /// them.

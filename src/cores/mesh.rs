@@ -1,8 +1,9 @@
 //! The mailboxes and shared gauges that connect the cores. They are created before the cores start.
 
+use tidemark_runtime::Gauges;
+
 use super::Message;
 use super::clock::SharedClock;
-use crate::runtime::Gauges;
 
 /// Values that cores read without sending a request. Each has one slot per core unless noted.
 #[derive(Clone)]

@@ -10,18 +10,18 @@
 //! * Each scan has its own stream. Dropping a scan or a read-only request cancels the remote work at its next
 //!   yield point. Mutating requests always run to completion.
 
-mod asking;
 mod calls;
-mod cancelled;
+mod cancellation;
+mod client;
 mod clock;
 pub mod counters;
+pub mod in_flight;
 mod mesh;
 pub mod placement;
 pub mod request;
 mod scans;
 pub mod serve;
 pub mod start;
-pub mod under_way;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::future::Future;
@@ -34,26 +34,26 @@ use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::model::{NodeId, ShardId, Version};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest};
 use tidemark_engine::{Error, Result};
+use tidemark_meta::{Data, ShardInfo, View};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::uring::Accepted;
+use tidemark_runtime::{Gauges, LocalFuture, Runtime};
 
-use crate::meta::{Data, ShardInfo, View};
-use crate::runtime::{Gauges, LocalFuture, Runtime};
 use calls::{Answered, ToItsEnd};
-use cancelled::Cancelled;
+use cancellation::Cancelled;
 use clock::Clock;
 use mesh::SharedGauges;
 
 pub use counters::{CoreStats, CounterValues, Counters};
+pub use in_flight::{Debts, GapClocks, Lag, UnderWay};
 pub use mesh::MeshEnd;
 pub use request::{
     CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, QueryInfo, Remembered, SenderCount,
     StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
-pub use serve::contents::ContentNow;
+pub use serve::digest::ContentNow;
 pub use serve::files::FileRequest;
-pub use under_way::{Debts, GapClocks, Lag, UnderWay};
 
 /// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
 /// queue elsewhere.
@@ -251,7 +251,7 @@ impl Cores {
     }
 
     /// Returns the persisted HLC upper bound, which is ahead of the current timestamp. See
-    /// `cluster/clock.rs`.
+    /// `cluster/meta/clock_sync.rs`.
     pub fn ceiling(&self) -> u64 {
         self.0.gauges.ceiling.max()
     }

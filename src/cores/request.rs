@@ -4,18 +4,17 @@ use std::sync::Arc;
 
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, TimeRange};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef, TimeRange};
 use tidemark_engine::scan::request::{CatalogReply, CatalogRequest};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
+use tidemark_meta::{Command, Data, MetaError, Outcome};
+use tidemark_query::Reject;
+use tidemark_runtime::Priority;
 
 use super::counters::CoreStats;
+use super::in_flight::{Debts, Lag};
 use super::serve::files::FileRequest;
-use super::under_way::{Debts, Lag};
-use crate::meta::{Command, Data, MetaError, Outcome};
-use crate::query::Reject;
-use crate::runtime::Priority;
 
 /// Mailbox credit that a request needs in addition to its body, including space for the reply.
 const SMALL_BYTES: u64 = 256;

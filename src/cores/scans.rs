@@ -2,10 +2,10 @@
 
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
+use tidemark_runtime::Runtime;
 
-use super::cancelled::{Cancelled, part};
+use super::cancellation::{Cancelled, part};
 use super::{PulledScan, SCAN_PIECE_BYTES, ScanPiece};
-use crate::runtime::Runtime;
 
 /// Batches that a scan may produce ahead of its consumer.
 const PIECES_AHEAD: usize = 2;

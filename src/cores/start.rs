@@ -14,20 +14,19 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Damage, Progress, ReplayReport};
-use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::pool::PoolLimits;
 use tidemark_engine::store::{
     ForeignEntry, LiveShards, Placement, RemovalNotice, ReplayedWal, Store, StoreOptions,
 };
 use tidemark_engine::{Error, Result};
+use tidemark_meta::{Data, MetaStore, View};
 use tidemark_net::socket::uring::Accepted;
+use tidemark_runtime::{Gauges, Priority, Runtime};
 
 use super::placement::registrar_of;
 use super::serve::{NodeServices, Server, background, drain, follow_catalogue, spread_refusal};
 use super::{CoreRequest, Cores, Lag, MeshEnd};
-use crate::meta::{Data, MetaStore, View};
-use crate::runtime::{Gauges, Priority, Runtime};
 
 /// Everything needed to start a core. Sent to the core's thread.
 pub struct CoreSetup {

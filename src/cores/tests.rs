@@ -3,13 +3,12 @@ use std::future::pending;
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_engine::model::ShardGroupId;
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::model::{ShardGroupId, ShardRef};
 use tidemark_engine::store::{EntryKind, ForeignEntry};
+use tidemark_meta::Command;
 
 use super::calls::tests::Tasks;
 use super::*;
-use crate::meta::Command;
 
 /// A handler that blocks each request until `resumed` receives a message.
 struct Slow {

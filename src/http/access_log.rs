@@ -4,12 +4,11 @@ use std::fmt::Write as _;
 
 use http::Response;
 use http::header::{self, HeaderName};
+use tidemark_influxql::{REDACTED, has_secret_clause, redact_passwords, redact_url};
 use tidemark_net::http1::{Answer, answer_length};
 
 use super::parameters::decode;
 use super::{Head, Parameters};
-use crate::config;
-use crate::influxql::{REDACTED, has_secret_clause, redact_passwords, redact_url};
 
 /// Queues lines for the writer thread. If the queue is full, lines are dropped so that requests never wait.
 #[derive(Clone)]
@@ -20,13 +19,13 @@ pub struct AccessLog {
 }
 
 impl AccessLog {
-    pub fn new(lines: flume::Sender<String>, config: &config::Http) -> Self {
+    pub fn new(lines: flume::Sender<String>, config: &tidemark_config::Http) -> Self {
         Self { lines, filters: config.access_log_status_filters.clone() }
     }
 
-    pub(super) fn write(
+    pub(crate) fn write(
         &self,
-        config: &config::Http,
+        config: &tidemark_config::Http,
         head: &Head,
         reply: &Response<Answer>,
         now_ns: i64,

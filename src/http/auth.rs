@@ -9,12 +9,12 @@ use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
+use tidemark_meta::UserInfo;
 
 use super::origin::is_forwarded;
 use super::{Head, Http, Parameters};
+use crate::auth::credentials::Denied;
 use crate::error::ApiError;
-use crate::meta::UserInfo;
-use crate::statement::credentials::Denied;
 
 /// Minimum length of the bearer token secret. HS256 requires it, because shorter secrets can be guessed.
 const SECRET_BYTES_MIN: usize = 32;
@@ -148,7 +148,7 @@ fn given(head: &Head, parameters: &Parameters) -> Given {
 }
 
 /// Returns the scheme and the credentials of the `Authorization` header. They may be any UTF-8 text.
-pub(super) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
+pub(crate) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
     let value = std::str::from_utf8(headers.get(AUTHORIZATION)?.as_bytes()).ok()?;
     Some(value.split_once(' ').unwrap_or((value, "")))
 }
@@ -168,7 +168,7 @@ fn from_header(headers: &HeaderMap) -> Given {
 }
 
 /// Returns the username in a Basic or Token header, for logging.
-pub(super) fn basic_user(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn basic_user(headers: &HeaderMap) -> Option<String> {
     match from_header(headers) {
         Given::Password { user, .. } => Some(user),
         _ => None,

@@ -11,7 +11,7 @@ use crate::error::ApiError;
 impl Http {
     /// Runs the continuous queries selected by `db` and `name` (all if empty) and responds when they finish.
     /// `time` is RFC 3339 or nanoseconds. Failures are logged, counted and reported.
-    pub(super) async fn process_continuous_queries(
+    pub(crate) async fn process_continuous_queries(
         self: &Rc<Self>,
         head: &Head,
     ) -> Result<Response<Answer>, ApiError> {

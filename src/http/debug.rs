@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::Response;
 use serde_json::{Map, Value, json};
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
 use tidemark_net::http1::Answer;
 
 use super::reply::{self, JSON};
@@ -45,7 +45,7 @@ impl Http {
     }
 
     /// Serves statistics in InfluxDB's format: one member per statistic, with its name, tags and values.
-    pub(super) async fn debug_vars(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn debug_vars(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         self.authorize_debug(head).await?;
         let cores = self.all_stats().await;
         let now_ns = self.cores.runtime().wall_ns();
@@ -70,7 +70,7 @@ impl Http {
         Ok(reply::whole(200, JSON, body))
     }
 
-    pub(super) async fn metrics(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn metrics(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
@@ -90,7 +90,7 @@ impl Http {
     }
 
     /// Counts requests per user and address over the next `seconds` seconds.
-    pub(super) async fn debug_requests(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn debug_requests(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         self.authorize_debug(head).await?;
         let seconds = match head.parameters.get("seconds") {
             "" => 10,

@@ -8,8 +8,6 @@ pub mod auth;
 mod console;
 mod continuous_query;
 mod debug;
-pub mod encode;
-mod moving;
 mod origin;
 mod parameters;
 mod ping;
@@ -19,6 +17,7 @@ mod rejects;
 mod reply;
 pub mod request_track;
 mod throttle;
+mod transfer;
 mod write;
 
 use std::cell::{Cell, OnceCell};
@@ -27,16 +26,16 @@ use std::rc::Rc;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response};
+use tidemark_config::Config;
 use tidemark_net::http1::{self, Answer, Connections, RequestBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::{BoxStream, Peer};
+use tidemark_runtime::Priority;
 
-use crate::config::Config;
+use crate::auth::credentials::Credentials;
 use crate::cores::Cores;
 use crate::cores::counters::{self, Active};
 use crate::error::ApiError;
-use crate::runtime::Priority;
-use crate::statement::credentials::Credentials;
 use crate::statement::executor::Executor;
 use crate::write::{Owners, Writer};
 
@@ -85,10 +84,12 @@ impl Head {
     }
 
     /// Returns the response format that the client requested.
-    pub fn format(&self) -> encode::Format {
-        match encode::Format::from_accept(self.header(header::ACCEPT)) {
+    pub fn format(&self) -> tidemark_query::encode::Format {
+        match tidemark_query::encode::Format::from_accept(self.header(header::ACCEPT)) {
             // As in InfluxDB, `pretty` is read only from the URL.
-            encode::Format::Json { .. } => encode::Format::Json { pretty: self.parameters.is_true("pretty") },
+            tidemark_query::encode::Format::Json { .. } => {
+                tidemark_query::encode::Format::Json { pretty: self.parameters.is_true("pretty") }
+            }
             other => other,
         }
     }

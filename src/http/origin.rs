@@ -4,13 +4,13 @@
 
 use http::header::{ACCEPT, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{HeaderMap, Method};
+use tidemark_influxql::Statement;
+use tidemark_meta::UserInfo;
 
 use super::auth::authorization;
 use super::parameters::Safeguard;
 use super::{Head, Http, Parameters};
 use crate::error::ApiError;
-use crate::influxql::Statement;
-use crate::meta::UserInfo;
 use crate::statement::executor::is_change;
 
 /// Identifies the console. CORS prevents other sites from sending this header.
@@ -23,7 +23,7 @@ const FORWARDED: [HeaderName; 2] = [http::header::FORWARDED, HeaderName::from_st
 impl Http {
     /// Rejects changes from read-only or cross-site requests, regardless of privileges. `user` is set only if
     /// credentials were verified.
-    pub(super) fn authorize_changes(
+    pub(crate) fn authorize_changes(
         &self,
         head: &Head,
         parameters: &Parameters,
@@ -41,7 +41,7 @@ impl Http {
 
     /// Rejects a change that a page of another website may have requested. `is_authenticated`: the request's
     /// credentials were verified.
-    pub(super) fn authorize_site(
+    pub(crate) fn authorize_site(
         &self,
         head: &Head,
         parameters: &Parameters,
@@ -60,7 +60,7 @@ impl Http {
     }
 
     /// Rejects a change from the console if `console-read-only` is set.
-    pub(super) fn authorize_console_change(&self, head: &Head) -> Result<(), ApiError> {
+    pub(crate) fn authorize_console_change(&self, head: &Head) -> Result<(), ApiError> {
         match self.config.http.console_read_only && head.parts.headers.contains_key(CONSOLE) {
             true => Err(ApiError::forbidden("the console is read-only: [http] console-read-only")),
             false => Ok(()),
@@ -82,7 +82,7 @@ fn names_its_user(headers: &HeaderMap, parameters: &Parameters) -> bool {
 /// Browsers send `Sec-Fetch-Site` only over HTTPS and to the local machine. Elsewhere a POST has an `Origin`,
 /// but the GET of an image or a link has at most a `Referer`, which the page can suppress. A browser's GET
 /// with none of these therefore counts as cross-site.
-pub(super) fn is_from_another_site(method: &Method, headers: &HeaderMap) -> bool {
+pub(crate) fn is_from_another_site(method: &Method, headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     if headers.contains_key(CONSOLE) {
         return false;
@@ -114,7 +114,7 @@ fn host_of(authority: &str) -> &str {
 }
 
 /// Returns whether a proxy forwarded the request, in which case the client may be remote.
-pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
+pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
     FORWARDED.iter().any(|name| headers.contains_key(name))
 }
 

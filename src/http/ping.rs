@@ -13,7 +13,7 @@ use crate::error::ApiError;
 
 impl Http {
     /// Responds with 204, or with the version for `?verbose=true`.
-    pub(super) async fn ping(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn ping(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         counters::add(&self.cores.counters().ping_requests, 1);
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
@@ -24,13 +24,13 @@ impl Http {
         }
     }
 
-    pub(super) fn status(&self) -> Result<Response<Answer>, ApiError> {
+    pub(crate) fn status(&self) -> Result<Response<Answer>, ApiError> {
         counters::add(&self.cores.counters().status_requests, 1);
         Ok(reply::no_content())
     }
 
     /// Responds with 200 if every core is responsive and can write.
-    pub(super) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
@@ -54,7 +54,7 @@ impl Http {
     }
 
     /// Responds with 200 if the node can serve writes and reads. `for=write` or `for=read` checks only one.
-    pub(super) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<Answer>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }

@@ -13,19 +13,19 @@ use bytes::Bytes;
 use futures_lite::{Stream, StreamExt};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
+use tidemark_influxql::{Parameter, Query, ResolvedStatement, parse_query};
 use tidemark_net::http1::{Answer, Cancellation, RequestBody};
+use tidemark_query::encode::{Encoder, Epoch, Options};
+use tidemark_query::error::{QueryError, Result as QueryResult};
+use tidemark_query::result::{ResultSink, Series, Unseen};
+use tidemark_runtime::{Priority, Runtime};
 
-use super::encode::{Encoder, Epoch, Options};
 use super::parameters::Safeguard;
 use super::{Head, Http, Parameters, reply};
+use crate::auth::privilege;
 use crate::cores::counters;
 use crate::error::ApiError;
-use crate::influxql::{Parameter, Query, ResolvedStatement, parse_query};
-use crate::query::error::{QueryError, Result as QueryResult};
-use crate::query::result::{ResultSink, Series, Unseen};
-use crate::runtime::{Priority, Runtime};
 use crate::statement::executor::{Asked, Executor, is_change};
-use crate::statement::privilege;
 
 /// The default `chunk_size`.
 const CHUNK_ROWS: usize = 10_000;
@@ -37,7 +37,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 const PIECES_AHEAD: usize = 2;
 
 /// Queries up to this size parse in well under a millisecond, so they are parsed on the core.
-pub(super) const PARSED_HERE_MAX: usize = 32 << 10;
+pub(crate) const PARSED_HERE_MAX: usize = 32 << 10;
 
 /// After this many statements, a request counts as long-running. Statements mostly run in other tasks, so the
 /// request's own CPU time grows slowly: without this limit, 2,000 of them tripled write scheduling delays for
@@ -49,7 +49,7 @@ const PARAMETERS_MAX: usize = 10_000;
 
 const TOO_MANY_LONG: &str = "too many long queries at once";
 
-type Bound = crate::influxql::Parameters;
+type Bound = tidemark_influxql::Parameters;
 
 enum Piece {
     More(Bytes),
@@ -57,7 +57,7 @@ enum Piece {
 }
 
 impl Http {
-    pub(super) async fn query(
+    pub(crate) async fn query(
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
@@ -213,7 +213,7 @@ impl Http {
 
     /// Parses a query string or a form. A long one goes to the helper thread, as a copy; the caller holds the
     /// original's reservation meanwhile.
-    pub(super) async fn parse_parameters(&self, text: &[u8]) -> Result<Parameters, ApiError> {
+    pub(crate) async fn parse_parameters(&self, text: &[u8]) -> Result<Parameters, ApiError> {
         if text.len() <= PARSED_HERE_MAX {
             return Ok(Parameters::parse(&String::from_utf8_lossy(text)));
         }
@@ -226,7 +226,7 @@ impl Http {
     }
 
     /// Reads the form parameters, or returns `None` if the body is not a form.
-    pub(super) async fn form(&self, head: &Head, body: RequestBody) -> Result<Option<Parameters>, ApiError> {
+    pub(crate) async fn form(&self, head: &Head, body: RequestBody) -> Result<Option<Parameters>, ApiError> {
         let content_type = head.header(CONTENT_TYPE);
         let kind = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         match kind.as_str() {
@@ -264,7 +264,7 @@ fn multipart(body: &[u8], boundary: &str) -> Parameters {
 }
 
 /// Parses bound parameters from a JSON object.
-pub(super) fn bound(text: &str) -> Result<Bound, String> {
+pub(crate) fn bound(text: &str) -> Result<Bound, String> {
     if text.is_empty() {
         return Ok(Bound::new());
     }

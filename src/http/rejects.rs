@@ -7,10 +7,10 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use hashbrown::HashMap;
+use tidemark_runtime::Priority;
 
 use super::{Head, Http, auth};
 use crate::cores::CoreRequest;
-use crate::runtime::Priority;
 use crate::write::rejects::is_refusal;
 use crate::write::{Senders, WriteError, WriteRequest, Written};
 
@@ -55,7 +55,7 @@ impl Watch {
 
 impl Http {
     /// Returns whether bodies for `database` must be buffered because of recent rejections.
-    pub(super) fn wants_whole_bodies(&self, database: &str) -> bool {
+    pub(crate) fn wants_whole_bodies(&self, database: &str) -> bool {
         self.watch.covers(database, self.cores.runtime().monotonic_ns())
     }
 
@@ -65,7 +65,7 @@ impl Http {
     }
 
     /// Records the rejected lines of a write, if any. `body` is `None` if it was streamed.
-    pub(super) fn note_rejects(
+    pub(crate) fn note_rejects(
         &self,
         head: &Head,
         request: &WriteRequest<'_>,
@@ -85,7 +85,7 @@ impl Http {
 }
 
 /// Returns the client's address and its username, if given.
-pub(super) fn senders(head: &Head) -> Senders {
+pub(crate) fn senders(head: &Head) -> Senders {
     match head.parameters.get("u") {
         "" => Senders::one(&auth::basic_user(&head.parts.headers).unwrap_or_default(), head.peer),
         user => Senders::one(user, head.peer),

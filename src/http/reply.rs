@@ -3,12 +3,12 @@
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
 use tidemark_net::http1::Answer;
+use tidemark_query::encode::{self, Format};
+use tidemark_runtime::Runtime;
 
-use super::encode::{self, Format};
 use crate::error::ApiError;
-use crate::runtime::Runtime;
 
-pub use crate::influxql::INFLUXDB_VERSION;
+pub use tidemark_influxql::INFLUXDB_VERSION;
 
 /// Maximum length of the message in the `X-Influxdb-Error` header.
 const ERROR_HEADER_BYTES_MAX: usize = 1024;

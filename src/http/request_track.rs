@@ -3,8 +3,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use tidemark_runtime::Priority;
+
 use crate::cores::{Cores, SenderCount};
-use crate::runtime::Priority;
 
 /// Maximum distinct senders tracked.
 const SENDERS_MAX: usize = 10_000;

@@ -7,10 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_net::pool::{Pool, Reservation};
+use tidemark_runtime::Runtime;
 
-use crate::config;
 use crate::error::ApiError;
-use crate::runtime::Runtime;
 
 pub struct Throttle {
     /// Permits for concurrent writes, or `None` for no limit.
@@ -32,7 +31,7 @@ impl Drop for Waiting {
 }
 
 impl Throttle {
-    pub fn new(config: &config::Http, cores: usize) -> Self {
+    pub fn new(config: &tidemark_config::Http, cores: usize) -> Self {
         let share = |total: u64| total.div_ceil(cores.max(1) as u64);
         let places = share(config.max_concurrent_write_limit);
         Self {
@@ -69,8 +68,9 @@ impl Throttle {
 #[cfg(all(test, feature = "sim"))]
 #[allow(clippy::unwrap_used, reason = "a test may panic")]
 mod tests {
+    use tidemark_runtime::sim::Simulation;
+
     use super::*;
-    use crate::runtime::sim::Simulation;
 
     #[test]
     fn beyond_the_limits_a_write_waits_then_is_refused() {

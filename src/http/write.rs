@@ -3,14 +3,14 @@
 use std::rc::Rc;
 
 use http::Response;
+use tidemark_line_protocol::Precision;
+use tidemark_meta::{Privilege, UserInfo};
 use tidemark_net::http1::{Answer, Body, Encoding, RequestBody, content_length, lacks_length};
 use tidemark_net::pool::Reservation;
 
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, Active};
 use crate::error::ApiError;
-use crate::line_protocol::Precision;
-use crate::meta::{Privilege, UserInfo};
 use crate::write::{Consistency, Early, Owners, WriteError, WriteRequest, Written};
 
 /// Bytes of a body that `write-tracing` logs.
@@ -23,7 +23,7 @@ const EARLY_BYTES_MIN: u64 = 64 << 10;
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
 
 /// The destination and precision of a write.
-pub(super) struct Target<'a> {
+pub(crate) struct Target<'a> {
     pub database: &'a str,
     pub retention_policy: &'a str,
     pub precision: Precision,
@@ -31,7 +31,7 @@ pub(super) struct Target<'a> {
 
 impl Http {
     /// Handles a 1.x write, with the parameters `db`, `rp`, `precision` and `consistency`.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
@@ -57,7 +57,7 @@ impl Http {
     }
 
     /// Handles a 2.x write, where `bucket` is `database/policy`.
-    pub(super) async fn write_v2(
+    pub(crate) async fn write_v2(
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
@@ -133,7 +133,7 @@ impl Http {
 
     /// Checks the database, privilege and consistency level, in InfluxDB's order. Authenticate first, so that
     /// anonymous clients cannot discover which databases exist.
-    pub(super) async fn authorized_target(
+    pub(crate) async fn authorized_target(
         &self,
         head: &Head,
         target: &Target<'_>,
@@ -155,7 +155,7 @@ impl Http {
         Ok(Consistency::from_token(token).ok_or(WriteError::InvalidConsistency)?)
     }
 
-    pub(super) fn request<'t>(
+    pub(crate) fn request<'t>(
         &self,
         target: &Target<'t>,
         consistency: Consistency,
@@ -192,7 +192,7 @@ impl Http {
         Ok(early.finish().await)
     }
 
-    pub(super) fn count(&self, written: Result<Written, WriteError>) -> Result<(), ApiError> {
+    pub(crate) fn count(&self, written: Result<Written, WriteError>) -> Result<(), ApiError> {
         let counters = self.cores.counters();
         match written {
             Ok(written) => {
@@ -214,7 +214,7 @@ impl Http {
     }
 
     /// Reads and decompresses the whole body, waiting for memory up to the write timeout.
-    pub(super) async fn body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
+    pub(crate) async fn body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
         let (limit, reservation) = self.reserve(head).await?;
         let collected = body.collect(Encoding::of(&head.parts.headers), limit, reservation).await;
         Ok(collected.inspect_err(|error| self.note_refusal(error))?)

@@ -182,7 +182,7 @@ fn unqualify(measurement: &mut Measurement) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::influxql::parse_statement;
+    use crate::parse_statement;
 
     #[test]
     fn the_defaults_of_the_request_fill_in_missing_names() {

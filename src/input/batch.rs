@@ -11,11 +11,11 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_line_protocol::{Points, Precision};
 use tidemark_net::socket::Peer;
+use tidemark_runtime::{Priority, Runtime};
 
-use crate::line_protocol::{Points, Precision};
-use crate::runtime::{Priority, Runtime};
-use crate::write::refused::RefusedLine;
+use crate::write::rejects::classify::RefusedLine;
 use crate::write::{Backend, Consistency, Rejects, Senders, WriteError, WriteRequest, Writer};
 
 /// A batch is written once it reaches this size, regardless of its point count.
@@ -179,7 +179,7 @@ async fn write<B: Backend>(
 /// Formats the points as line protocol.
 #[cfg(test)]
 pub(super) fn text_of(points: &Points) -> Vec<String> {
-    let mut copying = crate::write::tap::Copying::default();
+    let mut copying = crate::write::subscription_tap::Copying::default();
     points.step(&mut 0, &mut copying, usize::MAX);
     String::from_utf8_lossy(&copying.into_lines().bytes).lines().map(str::to_owned).collect()
 }

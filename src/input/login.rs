@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::AsyncReadExt;
+use tidemark_line_protocol::BYTE_ORDER_MARK;
 use tidemark_net::socket::BoxStream;
+use tidemark_runtime::{LocalFuture, Runtime};
 
-use super::last_word;
-use crate::line_protocol::BYTE_ORDER_MARK;
-use crate::runtime::{LocalFuture, Runtime};
+use super::closing_error;
 
 /// Checks that a user and password are authorized to write. The error is sent to the client.
 pub type Check = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
@@ -40,7 +40,7 @@ pub async fn login(
         Ok(user) => return Ok((user, rest)),
         Err(error) => error,
     };
-    last_word::say(stream, &format!("{error}\n"), runtime).await?;
+    closing_error::say(stream, &format!("{error}\n"), runtime).await?;
     Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
 }
 
@@ -92,8 +92,8 @@ mod tests {
     fn lines_behind_a_login_are_kept_and_a_wrong_one_ends_the_connection() {
         use futures_lite::AsyncWriteExt;
 
-        use crate::runtime::sim::Simulation;
         use tidemark_net::socket::sim::{Faults, pair};
+        use tidemark_runtime::sim::Simulation;
 
         let behind = ("me".to_owned(), b"m v=1\n".to_vec());
         for (said, want) in [("# auth me:right\nm v=1\n", Ok(behind)), ("m v=1\n", Err(()))] {

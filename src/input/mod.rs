@@ -1,9 +1,9 @@
 //! Listeners that feed the write path, one module per protocol.
 
 pub mod batch;
+mod closing_error;
 pub mod collectd;
 pub mod graphite;
-mod last_word;
 pub mod login;
 pub mod opentsdb;
 pub mod tcp;

@@ -16,11 +16,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use tidemark_line_protocol::{Precision, complete_line};
 use tidemark_net::socket::{BoxStream, Stream};
+use tidemark_runtime::Runtime;
 
-use super::{last_word, login};
-use crate::line_protocol::{Precision, complete_line};
-use crate::runtime::Runtime;
+use super::{closing_error, login};
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
 /// A longer line closes the connection, to bound memory use.
@@ -181,7 +181,7 @@ impl<B: Backend> TcpInput<B> {
                 Next::TooLong => {
                     self.write(&mut incoming, &mut stream, &mut served, &mut since_ok).await?;
                     let text = format!("line longer than {LINE_BYTES_MAX} bytes\n");
-                    last_word::say(&mut stream, &text, &self.runtime).await?;
+                    closing_error::say(&mut stream, &text, &self.runtime).await?;
                     return Ok(served);
                 }
             }
@@ -244,7 +244,7 @@ impl<B: Backend> TcpInput<B> {
             WriteError::Unparsable(_) => {}
             WriteError::Partial { written, .. } => served.points += written,
             error => {
-                last_word::say(stream, &text, &self.runtime).await?;
+                closing_error::say(stream, &text, &self.runtime).await?;
                 return Err(io::Error::other(error.to_string()));
             }
         }
@@ -326,8 +326,8 @@ mod tests {
         use tidemark_net::socket::sim::{Faults, Pipe, pair};
 
         use super::*;
-        use crate::runtime::sim::Simulation;
         use crate::write::tests::{Fake, fake, rows};
+        use tidemark_runtime::sim::Simulation;
 
         fn input(simulation: &Simulation, database: &str) -> TcpInput<Fake> {
             let settings = Settings {

@@ -13,13 +13,13 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_line_protocol::encoding::utf16;
+use tidemark_line_protocol::{BYTE_ORDER_MARK, Precision, complete_line};
 use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
+use tidemark_runtime::{Priority, Runtime};
 
-use crate::line_protocol::encoding::utf16;
-use crate::line_protocol::{BYTE_ORDER_MARK, Precision, complete_line};
-use crate::runtime::{Priority, Runtime};
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
 /// A batch is written once it reaches this size, regardless of its line count.

@@ -4,8 +4,8 @@
 //! key is therefore cached and reused for all keys with the same tag layout.
 
 use super::Options;
-use super::expected::ExpectedText;
 use super::fast::KEY_BYTES_PLAIN;
+use super::predict::ExpectedText;
 use super::structure::{Ends, Marks};
 
 /// Segments up to this length are copied with one fixed-size vector copy.

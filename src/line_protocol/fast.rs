@@ -18,11 +18,10 @@
 use tidemark_engine::model::{FieldType, series_key};
 
 use super::canonical::{Canonical, Spelled};
-use super::expected::{EXPECTED_BYTES, ExpectedText, LastTime};
-use super::number;
+use super::predict::{EXPECTED_BYTES, ExpectedText, LastTime};
 use super::structure::{Marks, Structure};
 use super::tables::Tables;
-use super::{Flow, Options, Point, Scratch, Sink};
+use super::{Flow, Options, Point, Scratch, Sink, number};
 
 /// The result of trying the fast path on a line.
 pub(super) enum Read {

@@ -21,8 +21,7 @@ use memchr::memchr;
 use tidemark_engine::model::varint::{put_varint, zigzag};
 use tidemark_engine::model::{FieldType, series_key};
 
-use super::number;
-use super::{KEY_BYTES_MAX, Options};
+use super::{KEY_BYTES_MAX, Options, number};
 
 /// A parse error: the text that follows `unable to parse '<line>': `.
 pub(super) type Reason = Cow<'static, str>;

@@ -6,9 +6,8 @@ use tidemark_engine::model::series_key;
 use super::encoding::{BYTE_ORDER_MARK, utf16};
 use super::fast::{self, Fast};
 use super::line::{self, Line, Reason};
-use super::passing;
 use super::tables::{Shape, Tables, extend_signature, start_signature};
-use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Refusal, Sink};
+use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Refusal, Sink, uncached};
 
 /// The size at which a body's error text stops growing. Further invalid lines are only counted.
 const ERROR_BYTES_MAX: usize = 1 << 20;
@@ -126,7 +125,7 @@ impl Parser {
                 let (at, line, now) = (self.at, self.line, self.now);
                 let (options, scratch) = (&self.options, &mut self.scratch);
                 let read = match scratch.tables.are_passing() {
-                    true => passing::read_line(body, at, line, now, options, scratch, sink)
+                    true => uncached::read_line(body, at, line, now, options, scratch, sink)
                         .unwrap_or(fast::Read::Unknown),
                     false => fast::read_line(body, at, line, now, options, scratch, sink),
                 };

@@ -8,7 +8,7 @@
 use hashbrown::HashTable;
 use tidemark_engine::model::{FieldType, series_key};
 
-use super::recurrence::Recurrence;
+use super::reuse_sampler::Recurrence;
 
 /// A distinct combination of a measurement and an ordered list of field names and types.
 #[derive(Debug, Clone)]

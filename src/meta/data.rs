@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::TagFilter;
 use tidemark_engine::model::{
-    DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange, Version,
+    DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, TimeRange, Version,
 };
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.

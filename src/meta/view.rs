@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tidemark_engine::wait::Signal;
+use tidemark_engine::task::notify::Signal;
 
 use super::data::Data;
 

@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 use tidemark_engine::model::{Value, series_key};
+use tidemark_influxql::{ResolvedStatement, Statement, parse_query, parse_statement};
 
+use super::result::Collected;
 use super::source::memory::MemorySource;
-use super::{Context, Control, DataSource, Limits, result::Collected, select};
-use crate::http::encode::{Encoder, Epoch, Options};
-use crate::influxql::{ResolvedStatement, Statement, parse_query, parse_statement};
+use super::{Context, Control, DataSource, Limits, select};
+use crate::encode::{Encoder, Epoch, Options};
 
 const NOW: i64 = 1_700_000_000_000_000_000;
 

@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
 
 use super::error::{QueryError, Result};
 
@@ -21,11 +21,11 @@ pub struct Limits {
 }
 
 /// Bytes per filled window: timestamp, value and presence bit, doubled while columns are joined.
-pub(super) const FILLED_BYTES: u64 = 32;
+pub(crate) const FILLED_BYTES: u64 = 32;
 
 impl Limits {
     /// Returns the most windows that a fill may produce. They take memory even if their number has no limit.
-    pub(super) fn windows_max(&self) -> u64 {
+    pub(crate) fn windows_max(&self) -> u64 {
         let by_memory = if self.budget_bytes == 0 { u64::MAX } else { self.budget_bytes / FILLED_BYTES };
         if self.buckets_max == 0 { by_memory } else { self.buckets_max.min(by_memory) }
     }

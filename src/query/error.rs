@@ -3,9 +3,8 @@
 use std::fmt;
 
 use tidemark_engine::Error as EngineError;
-
-use crate::influxql::shortened;
-use crate::meta::MetaError;
+use tidemark_influxql::shortened;
+use tidemark_meta::MetaError;
 
 pub type Result<T, E = QueryError> = std::result::Result<T, E>;
 

@@ -2,8 +2,11 @@
 //! its cost without running it.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_engine::pace::Pace;
 use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanCost};
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_influxql::ast::{
+    DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef,
+};
 
 use super::error::Result;
 use super::plan::columns::text;
@@ -14,8 +17,7 @@ use super::plan::{Plan, PlannedSource};
 use super::result::{Cell, ResultSink, Series};
 use super::select::{Context, prepare};
 use super::source::DataSource;
-use super::source::catalogs::merge_catalogs;
-use crate::influxql::ast::{DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef};
+use super::source::merge_schema::merge_catalogs;
 
 /// A conservative rate at which one core reads and aggregates blocks. Used to estimate the run time.
 const BYTES_PER_SECOND: u64 = 400 << 20;
@@ -77,7 +79,7 @@ async fn run<D: DataSource>(source: &D, plan: &Plan, context: &Context) -> Resul
 }
 
 fn duration(nanoseconds: i64) -> String {
-    crate::influxql::duration::format_duration_go(nanoseconds)
+    tidemark_influxql::duration::format_duration_go(nanoseconds)
 }
 
 /// Formats the plan. With subqueries, describes the innermost one, because it reads the data.
@@ -205,14 +207,14 @@ mod tests {
     use std::cell::Cell as Counter;
 
     use futures_lite::future::block_on;
+    use tidemark_influxql::ast::Statement;
 
     use super::*;
-    use crate::influxql::ast::Statement;
-    use crate::query::Limits;
-    use crate::query::conformance_tests::{resolved, write};
-    use crate::query::control::Control;
-    use crate::query::result::{Cells, Collected};
-    use crate::query::source::memory::MemorySource;
+    use crate::Limits;
+    use crate::conformance_tests::{resolved, write};
+    use crate::control::Control;
+    use crate::result::{Cells, Collected};
+    use crate::source::memory::MemorySource;
 
     const LINES: &str = "m,h=a v=1,s=\"x\" 10\nm,h=a v=2 20\nm,h=b v=3,i=7i 30\nn,h=b v=4 10";
 

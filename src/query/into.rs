@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, Value};
+use tidemark_influxql::ast::{MeasurementName, SelectStatement};
 
 use super::error::{QueryError, Result};
 use super::exec::SelectStream;
@@ -11,7 +12,6 @@ use super::result::{Cell, ResultSink, Series};
 use super::rows;
 use super::select::{Context, prepare};
 use super::source::{DataSource, Place};
-use crate::influxql::ast::{MeasurementName, SelectStatement};
 
 /// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
 #[derive(Debug)]
@@ -95,13 +95,13 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;
+    use tidemark_influxql::Statement;
 
     use super::*;
-    use crate::influxql::Statement;
-    use crate::query::conformance_tests::{resolved, write};
-    use crate::query::result::Collected;
-    use crate::query::source::memory::MemorySource;
-    use crate::query::{Control, Limits};
+    use crate::conformance_tests::{resolved, write};
+    use crate::result::Collected;
+    use crate::source::memory::MemorySource;
+    use crate::{Control, Limits};
 
     /// Records the written points as strings.
     #[derive(Default)]

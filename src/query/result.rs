@@ -6,10 +6,10 @@
 use std::rc::Rc;
 
 use tidemark_engine::model::{Column, ColumnData};
+use tidemark_influxql::time_zone::Zone;
 
 use super::error::Result;
 use super::rows;
-use crate::time_zone::Zone;
 
 /// A dynamically typed value, used in columns such as those of SHOW statements.
 #[derive(Debug, Clone, PartialEq)]

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use tidemark_engine::model::{Column, FieldType};
+use tidemark_influxql::ast::{Fill, SelectStatement};
 
-use super::control::Control;
-use super::control::Limits;
+use super::control::{Control, Limits};
 use super::error::{QueryError, Result};
 use super::exec::SelectStream;
 use super::plan::compile::compile;
@@ -15,7 +15,6 @@ use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, Cut, ResultSink, Series};
 use super::rows::RowBatch;
 use super::source::DataSource;
-use crate::influxql::ast::{Fill, SelectStatement};
 
 /// Estimated cost of encoding one cell, in nanoseconds.
 const ENCODED_CELL_NS: u64 = 15;

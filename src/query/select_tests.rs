@@ -5,6 +5,7 @@ use std::pin::{Pin, pin};
 
 use futures_lite::future::{block_on, or, poll_once};
 use serde_json::json;
+use tidemark_influxql::{Statement, parse_query};
 
 use super::conformance_tests::{answer, resolved, write};
 use super::control::End;
@@ -14,7 +15,6 @@ use super::result::{Cell, Cells, Collected, Series};
 use super::select::prepare;
 use super::source::memory::MemorySource;
 use super::{Context, Control, Limits, select};
-use crate::influxql::{Statement, parse_query};
 
 const SECOND: i64 = 1_000_000_000;
 

@@ -1,9 +1,9 @@
 //! Converts the WHERE clause of a SHOW or DELETE statement, without its time range, to a tag filter.
 
 use tidemark_engine::model::TagFilter;
+use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Regex};
 
 use super::error::{QueryError, Result};
-use crate::influxql::ast::{Binary, BinaryOp, Expr, Regex};
 
 /// Converts a condition to a tag filter. `is_field` identifies field names.
 ///
@@ -125,8 +125,9 @@ pub fn names(condition: &Expr) -> Vec<&str> {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_influxql::parse_expr;
+
     use super::*;
-    use crate::influxql::parse_expr;
 
     fn filter(text: &str) -> Result<TagFilter, String> {
         let expr = parse_expr(text).expect("parses");

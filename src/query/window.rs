@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use tidemark_engine::model::Window;
-
-use crate::time_zone::Zone;
+use tidemark_influxql::time_zone::Zone;
 
 /// The earliest and latest timestamps of a query, both inclusive.
 pub const MIN_TIME: i64 = i64::MIN + 2;

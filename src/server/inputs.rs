@@ -10,13 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::Future;
+use tidemark_config::{Config, socket_address};
+use tidemark_line_protocol::Precision;
+use tidemark_meta::{Command, Privilege};
 use tidemark_net::socket::uring::{self, SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
+use tidemark_runtime::Priority;
 
-use super::certificates::Shown;
-use super::life::{self, Stop};
+use super::core_main::{self, Stop};
+use super::tls::certificates::Shown;
 use super::{TAKEN_ADDRESS_WAIT_MAX, wait_until_free};
-use crate::config::{self, Config, socket_address};
 use crate::cores::{TaggedStats, counters};
 use crate::http::Http;
 use crate::input::batch::{self, BatchCounters, Batches};
@@ -25,9 +28,6 @@ use crate::input::collectd::protection::{Level, Protection, Users};
 use crate::input::collectd::{self, Types};
 use crate::input::graphite::template::Templates;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
-use crate::line_protocol::Precision;
-use crate::meta::{Command, Privilege};
-use crate::runtime::Priority;
 use crate::write::Consistency;
 
 /// Delay after a failed accept, since the process may be out of file descriptors.
@@ -84,7 +84,7 @@ pub fn examine(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-fn is_tcp(section: &config::Graphite) -> Result<bool, String> {
+fn is_tcp(section: &tidemark_config::Graphite) -> Result<bool, String> {
     match section.protocol.to_ascii_lowercase().as_str() {
         "tcp" => Ok(true),
         "udp" => Ok(false),
@@ -124,7 +124,7 @@ pub fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> 
     Ok(all)
 }
 
-fn collectd_settings(section: &config::Collectd) -> Result<collectd::Settings, String> {
+fn collectd_settings(section: &tidemark_config::Collectd) -> Result<collectd::Settings, String> {
     let types = types(Path::new(&section.typesdb)).map_err(|error| {
         format!(
             "failed to read collectd.typesdb {}: {error}; set it to the path of collectd's types.db",
@@ -134,7 +134,7 @@ fn collectd_settings(section: &config::Collectd) -> Result<collectd::Settings, S
     Ok(collectd::Settings { types, joins: joins(section)?, protection: protection(section)? })
 }
 
-fn joins(section: &config::Collectd) -> Result<bool, String> {
+fn joins(section: &tidemark_config::Collectd) -> Result<bool, String> {
     match section.parse_multivalue_plugin.as_str() {
         "split" => Ok(false),
         "join" => Ok(true),
@@ -142,12 +142,12 @@ fn joins(section: &config::Collectd) -> Result<bool, String> {
     }
 }
 
-fn level(section: &config::Collectd) -> Result<Level, String> {
+fn level(section: &tidemark_config::Collectd) -> Result<Level, String> {
     let refusal = || "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"".to_owned();
     Level::from_token(&section.security_level).ok_or_else(refusal)
 }
 
-fn protection(section: &config::Collectd) -> Result<Protection, String> {
+fn protection(section: &tidemark_config::Collectd) -> Result<Protection, String> {
     let level = level(section)?;
     let (users, is_there) = match std::fs::read(&section.auth_file) {
         Ok(text) => (Users::parse(&text), true),
@@ -200,7 +200,7 @@ fn bind_all(address: &str, cores: usize, is_tcp: bool, read_buffer: usize) -> Re
     Ok(sockets)
 }
 
-fn templates(section: &config::Graphite) -> Result<Templates, String> {
+fn templates(section: &tidemark_config::Graphite) -> Result<Templates, String> {
     Templates::new(&section.templates, &section.tags, &section.separator)
 }
 
@@ -238,7 +238,7 @@ pub fn start(
 fn start_tcp(
     http: &Rc<Http>,
     config: &Config,
-    section: &config::Tcp,
+    section: &tidemark_config::Tcp,
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
     stop: &Stop,
@@ -272,7 +272,7 @@ fn start_tcp(
 fn start_udp(
     http: &Rc<Http>,
     config: &Config,
-    section: &config::Udp,
+    section: &tidemark_config::Udp,
     socket: OwnedFd,
     stop: &Stop,
     listeners: &Listeners,
@@ -314,7 +314,7 @@ fn start_udp(
 
 fn start_graphite(
     http: &Rc<Http>,
-    section: &config::Graphite,
+    section: &tidemark_config::Graphite,
     socket: OwnedFd,
     stop: &Stop,
     listeners: &Listeners,
@@ -369,7 +369,7 @@ fn start_graphite(
 
 fn start_opentsdb(
     http: &Rc<Http>,
-    section: &config::OpenTsdb,
+    section: &tidemark_config::OpenTsdb,
     socket: OwnedFd,
     tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
     stop: &Stop,
@@ -422,7 +422,7 @@ fn start_opentsdb(
 
 fn start_collectd(
     http: &Rc<Http>,
-    section: &config::Collectd,
+    section: &tidemark_config::Collectd,
     socket: OwnedFd,
     settings: collectd::Settings,
     stop: &Stop,
@@ -538,7 +538,7 @@ where
             };
             let (runtime, tls, serve) = (own.clone(), tls(), Rc::clone(&serve));
             own.spawn(Priority::Ingest, async move {
-                let served = match life::open(accepted, tls, &runtime).await {
+                let served = match core_main::open(accepted, tls, &runtime).await {
                     Ok(stream) => serve(stream).await,
                     Err(error) => Err(error),
                 };

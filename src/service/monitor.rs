@@ -4,12 +4,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_config::Config;
 use tidemark_engine::model::Value;
+use tidemark_line_protocol::{Precision, format};
+use tidemark_meta::{Command, RetentionPolicySpec};
 
-use crate::config::Config;
 use crate::cores::Cores;
-use crate::line_protocol::{Precision, format};
-use crate::meta::{Command, RetentionPolicySpec};
 use crate::stats::{self, Statistic};
 use crate::write::{Consistency, Owners, WriteRequest, Writer};
 

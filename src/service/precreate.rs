@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
+use tidemark_meta::{Command, Data};
 
 use crate::cores::Cores;
-use crate::meta::{Command, Data};
 use crate::write::Owners;
 
 /// Precreates shard groups periodically until the core shuts down.
@@ -51,9 +51,10 @@ fn due(data: &Data, now: i64, advance: i64, slices: u32, silent: &[NodeId]) -> V
 pub mod tests {
     use std::sync::Arc;
 
+    use tidemark_meta::apply::apply;
+    use tidemark_meta::{RetentionPolicySpec, ShardGroupInfo};
+
     use super::*;
-    use crate::meta::apply::apply;
-    use crate::meta::{RetentionPolicySpec, ShardGroupInfo};
 
     pub const HOUR: i64 = 3_600 * 1_000_000_000;
 

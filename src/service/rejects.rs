@@ -19,12 +19,11 @@ use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
 use tidemark_engine::model::DatabaseId;
-use tidemark_engine::model::coded::{bytes_of, whole};
-use tidemark_engine::wait::Gate;
-
-use crate::meta::{Data, View};
-use crate::query::Reject;
-use crate::runtime::Runtime;
+use tidemark_engine::model::binary::{bytes_of, whole};
+use tidemark_engine::task::notify::Gate;
+use tidemark_meta::{Data, View};
+use tidemark_query::Reject;
+use tidemark_runtime::Runtime;
 
 const FOLDER: &str = "rejects";
 
@@ -266,11 +265,11 @@ fn note(segments: &mut VecDeque<Segment>, first: u64, entries: &[Entry]) {
 #[cfg(all(test, feature = "sim"))]
 mod tests {
     use tidemark_engine::disk::sim::SimDisk;
+    use tidemark_meta::Command;
+    use tidemark_meta::apply::apply;
+    use tidemark_runtime::sim::Simulation;
 
     use super::*;
-    use crate::meta::Command;
-    use crate::meta::apply::apply;
-    use crate::runtime::sim::Simulation;
 
     fn create(name: &str) -> Command {
         Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: false }

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use tidemark_engine::model::ShardGroupId;
+use tidemark_meta::{Command, Data};
+use tidemark_runtime::retention_clock::settled;
 
 use crate::cores::Cores;
-use crate::meta::{Command, Data};
-use crate::runtime::settled::settled;
 
 /// A deleted shard group stays in the metadata for two weeks, so that late messages about it can be
 /// recognized.
@@ -58,7 +58,7 @@ fn forgettable(data: &Data, before: i64) -> bool {
         .any(|policy| policy.shard_groups.iter().any(|group| group.deleted_at.is_some_and(|at| at < before)))
 }
 
-fn policies(data: &Data) -> impl Iterator<Item = &crate::meta::RetentionPolicyInfo> {
+fn policies(data: &Data) -> impl Iterator<Item = &tidemark_meta::RetentionPolicyInfo> {
     data.databases.iter().flat_map(|database| database.retention_policies.iter().map(|policy| &**policy))
 }
 

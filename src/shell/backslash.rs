@@ -2,14 +2,14 @@
 
 use std::io::Write;
 
-use super::answer::{Answer, plain};
-use super::commands;
+use tidemark_influxql::quote_ident;
+
 use super::connection::Ask;
 use super::format::Format;
 use super::query::{self, View};
+use super::response::{Answer, plain};
 use super::session::{Result, Session};
-use super::{script, text, watch, words};
-use crate::influxql::quote_ident;
+use super::{commands, script, text, watch, words};
 
 /// Maximum nesting depth of `\i`, which stops scripts that include themselves.
 const SCRIPT_DEPTH_MAX: usize = 16;

@@ -6,9 +6,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::answer::plain;
+use tidemark_influxql::{quote_ident, quote_string};
+
 use super::connection::{Ask, Connection};
-use crate::influxql::{quote_ident, quote_string};
+use super::response::plain;
 
 /// How long a fetched list stays valid.
 const AGE_MAX: Duration = Duration::from_secs(30);

@@ -6,8 +6,8 @@ use chrono::DateTime;
 use nu_ansi_term::Color;
 use serde_json::Value;
 
-use super::answer::{Answer, Series};
 use super::format::{Formatter, visible};
+use super::response::{Answer, Series};
 
 /// Columns and rows to assume when the output is not a terminal.
 const SIZE: (usize, usize) = (80, 24);

@@ -2,16 +2,15 @@
 
 use std::io::{self, Write};
 
-use super::answer::plain;
-use super::backslash;
+use tidemark_influxql::quote_ident;
+
 use super::connection::{Ask, Failure, WriteTo};
-use super::editor;
 use super::format::{FORMATS, Format, Tabwriter};
 use super::names::{database_and_policy, insert};
 use super::query::{self, View};
+use super::response::plain;
 use super::session::{PRECISIONS, Result, Session, Stop};
-use super::words;
-use crate::influxql::quote_ident;
+use super::{backslash, editor, words};
 
 /// Runs one input line, which is either a shell command or InfluxQL.
 pub fn run(session: &mut Session, line: &str) -> Result {

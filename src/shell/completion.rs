@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
+use tidemark_influxql::quote_ident;
+use tidemark_influxql::spans::{SpanKind, keywords, spans};
+
 use super::catalog::{Catalog, List, quoted_value};
 use super::format::FORMATS;
 use super::words::{BACKSLASH, WORDS};
-use crate::influxql::quote_ident;
-use crate::influxql::spans::{SpanKind, keywords, spans};
 
 /// Maximum number of candidates to offer. The user can type more characters to narrow the list.
 const CANDIDATES_MAX: usize = 200;

@@ -16,8 +16,8 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector, RustlsConnector};
 
-use super::answer::Answer;
 use super::interrupt::Interrupt;
+use super::response::Answer;
 use super::socket::{SocketConnector, Waiting};
 
 /// Maximum number of bytes to read from an error response.

@@ -12,11 +12,9 @@ use reedline::{
 };
 
 use super::catalog::Catalog;
-use super::completion;
 use super::highlight::Colours;
-use super::history;
 use super::statement::{Completeness, completeness};
-use super::words;
+use super::{completion, history, words};
 
 const MENU: &str = "names";
 

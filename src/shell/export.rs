@@ -7,15 +7,15 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
+use tidemark_influxql::quote_ident;
 
-use super::answer::{Series, plain};
 use super::connection::{Ask, Connection};
 use super::export_file::ExportFile;
 use super::flags::Flags;
 use super::format::{Format, SchemaSource, Surroundings, formatter};
 use super::query::schema_source;
+use super::response::{Series, plain};
 use super::session::Session;
-use crate::influxql::quote_ident;
 
 type Result<T = ()> = std::result::Result<T, String>;
 

@@ -2,9 +2,9 @@
 
 use nu_ansi_term::{Color, Style};
 use reedline::{Highlighter, StyledText};
+use tidemark_influxql::spans::{SpanKind, spans};
 
 use super::words;
-use crate::influxql::spans::{SpanKind, spans};
 
 pub struct Colours;
 

@@ -8,8 +8,7 @@ use reedline::{
     FileBackedHistory, History, HistoryItem, HistoryItemId, HistorySessionId, Result, SearchDirection,
     SearchQuery,
 };
-
-use crate::influxql::redact_passwords;
+use tidemark_influxql::redact_passwords;
 
 /// Maximum number of history entries.
 const LINES_MAX: usize = 10_000;

@@ -3,15 +3,16 @@
 use std::io::Write;
 use std::time::Instant;
 
-use super::answer::plain;
+use tidemark_influxql::{Parameters, Statement, parse_query, quote_ident};
+
 use super::chart::Chart;
 use super::connection::{Answers, Ask, Connection, Failure};
 use super::format::{Format, Formatter, Schema, SchemaSource, Surroundings, formatter, visible};
 use super::output::is_closed_pipe;
 use super::progress::QueryProgress;
+use super::response::plain;
 use super::session::{Result, Session, Stop};
 use super::statement::{caret, qualified};
-use crate::influxql::{Parameters, Statement, parse_query, quote_ident};
 
 /// How to display a result.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -200,8 +201,8 @@ fn named_database(text: &str) -> Option<String> {
     let query = parse_query(text, &Parameters::new()).ok()?;
     query.statements.iter().find_map(|statement| match statement {
         Statement::Select(select) => select.sources.iter().find_map(|source| match source {
-            crate::influxql::Source::Measurement(measurement) => measurement.database.clone(),
-            crate::influxql::Source::Subquery(_) => None,
+            tidemark_influxql::Source::Measurement(measurement) => measurement.database.clone(),
+            tidemark_influxql::Source::Subquery(_) => None,
         }),
         _ => None,
     })

@@ -1,10 +1,9 @@
 //! Runs non-interactive input from `-execute`, standard input and `\i`.
 
-use super::commands;
 use super::query::{self, View};
 use super::session::{Result, Session, Stop};
 use super::statement::{Completeness, completeness, end_of_line, script_parts};
-use super::words;
+use super::{commands, words};
 
 /// Runs the `-execute` argument line by line, as `influx` does. An incomplete statement continues on the next
 /// line.

@@ -1,12 +1,11 @@
 //! Client-side analysis of InfluxQL: detects incomplete statements, splits scripts, qualifies sources and
 //! locates errors.
 
+use tidemark_influxql::spans::{SpanKind, spans};
+use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
+use tidemark_line_protocol::LineEnd;
+
 use super::words;
-use crate::influxql::{
-    Parameters, SelectStatement, Source, Statement, parse_query,
-    spans::{SpanKind, spans},
-};
-use crate::line_protocol::LineEnd;
 
 /// Whether input is ready to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use std::io::{self, Read};
 
-use crate::line_protocol::encoding::{BYTE_ORDER_MARK, Utf16, utf16};
+use tidemark_line_protocol::encoding::{BYTE_ORDER_MARK, Utf16, utf16};
 
 /// Number of input bytes to transcode at a time.
 const PIECE_BYTES: usize = 64 << 10;

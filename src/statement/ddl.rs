@@ -1,17 +1,17 @@
 //! DDL statements for databases, retention policies, continuous queries and subscriptions.
 
 use tidemark_engine::model::NodeId;
-
-use super::{Environment, Result, normalise};
-use crate::influxql::ast::{
+use tidemark_influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
     Statement, SubscriptionMode,
 };
-use crate::influxql::redact_url;
-use crate::meta::{
+use tidemark_influxql::redact_url;
+use tidemark_meta::{
     Command, MetaError, RetentionPolicyChange, RetentionPolicySpec, SubscriptionMode as MetaSubscriptionMode,
 };
-use crate::query::error::QueryError;
+use tidemark_query::error::QueryError;
+
+use super::{Environment, Result, normalize};
 
 /// Proposes a command and discards its outcome.
 pub async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
@@ -100,7 +100,7 @@ pub async fn create_continuous_query(
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
     let mut create = create.clone();
-    normalise::pin_policies(&mut create.select, &meta)?;
+    normalize::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());
     let query = Statement::CreateContinuousQuery(create).to_string();
     propose(environment, Command::CreateContinuousQuery { database, name, query }).await

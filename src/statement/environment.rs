@@ -3,18 +3,19 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tidemark_config::Config;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_meta::{Command, Data, DeleteTarget, MetaError, Outcome};
+use tidemark_query::error::{QueryError, Result};
+use tidemark_query::result::{Cell, Series};
+use tidemark_query::show::meta::NodesNow;
 
-use super::deletes::Deletes;
-use super::running::{Queries, Rejects, Running};
-use super::{Environment, password};
-use crate::config::Config;
+use super::Environment;
+use super::cluster_queries::{Queries, Rejects, Running};
+use super::delete::coordinator::Deletes;
+use crate::auth::password;
 use crate::cores::Cores;
-use crate::meta::{Command, Data, DeleteTarget, MetaError, Outcome};
-use crate::query::error::{QueryError, Result};
-use crate::query::result::{Cell, Series};
-use crate::query::show::meta::NodesNow;
-use crate::query::source::peers::Peers;
+use crate::read::remote::Peers;
 use crate::stats;
 
 /// A core's [`Environment`].
@@ -154,7 +155,7 @@ impl Environment for NodeEnvironment {
                     ("started", Cell::Time(self.started_ns)),
                     (
                         "uptime",
-                        text(&crate::influxql::duration::format_duration_go(now_ns - self.started_ns)),
+                        text(&tidemark_influxql::duration::format_duration_go(now_ns - self.started_ns)),
                     ),
                 ],
             ),

@@ -10,26 +10,27 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::deletes::Deletes;
+use tidemark_config::Config;
+use tidemark_influxql::ResolvedStatement;
+use tidemark_influxql::ast::{SelectStatement, Statement};
+use tidemark_meta::UserInfo;
+use tidemark_query::Limits;
+use tidemark_query::control::{Control, End};
+use tidemark_query::error::{QueryError, Result};
+use tidemark_query::result::ResultSink;
+use tidemark_runtime::{LocalFuture, Priority};
+
+use super::delete::coordinator::Deletes;
 use super::environment::NodeEnvironment;
-use super::report::Reports;
+use super::node_status::Reports;
 use super::statistics::{Run, Statistics};
-use super::{Environment, into, normalise, running};
+use super::{Environment, cluster_queries, into, normalize};
 use crate::cluster::{Answer, Call, Nodes};
-use crate::config::Config;
 use crate::cores::counters::{self, Active};
 use crate::cores::{Cores, StatementStats};
-use crate::influxql::ResolvedStatement;
-use crate::influxql::ast::{SelectStatement, Statement};
-use crate::meta::UserInfo;
-use crate::query::control::{Control, End};
-use crate::query::error::{QueryError, Result};
-use crate::query::result::ResultSink;
-use crate::query::source::fan_out::FanOut;
-use crate::query::source::peers::Peers;
-use crate::query::tracker::{Standing, Tracker};
-use crate::query::{self, Limits};
-use crate::runtime::{LocalFuture, Priority};
+use crate::read::FanOut;
+use crate::read::remote::Peers;
+use crate::read::tracker::{Standing, Tracker};
 use crate::write::{Owners, Writer};
 
 /// One query may hold the core's query pool divided by this value.
@@ -161,7 +162,7 @@ impl Executor {
         let coordinator = &config.coordinator;
         let peers = Peers::default();
         let deletes = Deletes::new(cores.clone(), peers.clone());
-        let some = |duration: crate::config::Duration| (!duration.is_zero()).then(|| duration.std());
+        let some = |duration: tidemark_config::Duration| (!duration.is_zero()).then(|| duration.std());
         Self(Rc::new(Inner {
             source: FanOut::new(cores.clone(), peers.clone()),
             environment: NodeEnvironment::new(
@@ -239,7 +240,7 @@ impl Executor {
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
             let sent = match call {
-                Call::Core => match running::serve(&inner.cores, &body).await {
+                Call::Core => match cluster_queries::serve(&inner.cores, &body).await {
                     Some(bytes) => answer.send(bytes).await,
                     None => {
                         answer.unsupported();
@@ -370,9 +371,9 @@ impl Executor {
         match statement.statement() {
             Statement::Select(select) => self.select(select, control, source, sink).await,
             Statement::Explain(explain) => {
-                normalise::check(&explain.select, &inner.environment.meta())?;
+                normalize::check(&explain.select, &inner.environment.meta())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
-                query::explain::explain(source, explain, &self.context(control), &clock, sink).await
+                tidemark_query::explain::explain(source, explain, &self.context(control), &clock, sink).await
             }
             _ => {
                 let context = super::Context {
@@ -395,16 +396,16 @@ impl Executor {
     ) -> Result<()> {
         let inner = &*self.0;
         let context = self.context(control);
-        normalise::check(select, &inner.environment.meta())?;
+        normalize::check(select, &inner.environment.meta())?;
         if select.target.is_none() {
-            return query::select(source, select, &context, sink).await;
+            return tidemark_query::select(source, select, &context, sink).await;
         }
         let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores);
-        query::into::select_into(source, select, &context, &mut writer, sink).await
+        tidemark_query::into::select_into(source, select, &context, &mut writer, sink).await
     }
 
-    fn context(&self, control: Control) -> query::Context {
-        query::Context { now: self.0.cores.runtime().wall_ns(), control }
+    fn context(&self, control: Control) -> tidemark_query::Context {
+        tidemark_query::Context { now: self.0.cores.runtime().wall_ns(), control }
     }
 }
 
@@ -446,7 +447,7 @@ mod tests {
 
     #[test]
     fn of_a_long_statement_its_beginning_is_shown() {
-        let shown_of = |text: &str| shown(&crate::influxql::parse_statement(text).unwrap());
+        let shown_of = |text: &str| shown(&tidemark_influxql::parse_statement(text).unwrap());
         assert_eq!(shown_of("select  v from m"), "SELECT v FROM m");
         for name in ["x", "é"] {
             let long = shown_of(&format!("SELECT \"{}\" FROM m", name.repeat(SHOWN_BYTES_MAX)));

@@ -3,14 +3,14 @@
 use std::rc::Rc;
 
 use tidemark_engine::model::Value;
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_line_protocol::Precision;
+use tidemark_line_protocol::points::{Points, Series};
+use tidemark_query::error::QueryError;
+use tidemark_query::into::{PointRows, PointWriter};
 
 use super::Result;
 use crate::cores::Cores;
-use crate::line_protocol::Precision;
-use crate::line_protocol::points::{Points, Series};
-use crate::query::error::QueryError;
-use crate::query::into::{PointRows, PointWriter};
 use crate::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
 
 /// Writes the result rows of a SELECT.

@@ -1,22 +1,17 @@
 //! Statement execution, dispatched by statement type.
 //!
-//! [`execute`] runs every statement except SELECT and EXPLAIN, which use the read path. [`privilege`]
+//! [`execute`] runs every statement except SELECT and EXPLAIN, which use the read path. [`crate::auth::privilege`]
 //! authorizes statements beforehand. Metadata commands and requests to cores go through [`Environment`], so
 //! tests can run statements against in-memory metadata.
 
-pub mod credentials;
+pub(crate) mod cluster_queries;
 mod ddl;
-mod delete;
-pub mod deletes;
-mod emptied;
+pub mod delete;
 pub mod environment;
 pub mod executor;
 mod into;
-pub mod normalise;
-pub mod password;
-pub mod privilege;
-pub mod report;
-pub(crate) mod running;
+pub mod node_status;
+pub mod normalize;
 mod statistics;
 mod user;
 
@@ -27,16 +22,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_influxql::ResolvedStatement;
+use tidemark_influxql::ast::Statement;
+use tidemark_meta::{Command, Data, DeleteTarget, MetaError, Outcome, Privilege, UserInfo};
+use tidemark_query::error::{QueryError, Result};
+use tidemark_query::result::{ResultSink, Series};
+use tidemark_query::show::meta::NodesNow;
+use tidemark_query::{DataSource, show};
 
-use crate::influxql::ResolvedStatement;
-use crate::influxql::ast::Statement;
-use crate::meta::{Command, Data, DeleteTarget, MetaError, Outcome, Privilege, UserInfo};
-use crate::query::error::{QueryError, Result};
-use crate::query::result::{ResultSink, Series};
-use crate::query::show::meta::NodesNow;
-use crate::query::{DataSource, show};
-use running::{Rejects, Running};
+use cluster_queries::{Rejects, Running};
 
 /// Per-request state for executing statements.
 #[derive(Debug, Clone)]
@@ -79,10 +74,10 @@ pub trait Environment {
     /// node.
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError>;
 
-    /// Runs [`password::hash`] on a thread that may block.
+    /// Runs [`crate::auth::password::hash`] on a thread that may block.
     async fn hash_password(&self, password: String) -> Result<String>;
 
-    /// Runs [`password::verify`] on a thread that may block.
+    /// Runs [`crate::auth::password::verify`] on a thread that may block.
     async fn verify_password(&self, password: String, hash: String) -> Result<bool>;
 
     /// Runs a delete on all nodes that hold data of the database. The delete continues if the future is

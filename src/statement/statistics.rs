@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 
 use hashbrown::HashMap;
+use tidemark_influxql::{bounded_name, without_literals};
 
 use crate::cores::{StatementExample, StatementStats};
-use crate::influxql::{bounded_name, without_literals};
 
 /// Maximum entries per core. The entry with the lowest total time is evicted first, so expensive statements
 /// remain.

@@ -4,13 +4,13 @@ use std::cell::RefCell;
 
 use futures_lite::future::block_on;
 use tidemark_engine::model::NodeId;
+use tidemark_influxql::parse_statement;
+use tidemark_meta::{NodeInfo, apply};
+use tidemark_query::result::Collected;
+use tidemark_query::show::fixture::{Catalog, print};
+use tidemark_query::show::meta::{RunningNode, RunningQuery};
 
 use super::*;
-use crate::influxql::parse_statement;
-use crate::meta::{NodeInfo, apply};
-use crate::query::result::Collected;
-use crate::query::show::fixture::{Catalog, print};
-use crate::query::show::meta::{RunningNode, RunningQuery};
 
 /// A fake single-core server that commits metadata commands immediately and only records requests to cores.
 struct Server {
@@ -303,8 +303,7 @@ fn subscriptions_have_checked_destinations() {
 
 #[test]
 fn deletes_name_what_there_is() {
-    use tidemark_engine::model::TagFilter;
-    use tidemark_engine::model::TimeRange;
+    use tidemark_engine::model::{TagFilter, TimeRange};
 
     let server = Server::new();
     server.check(&[

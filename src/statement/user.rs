@@ -1,8 +1,9 @@
 //! Users, passwords, grants.
 
+use tidemark_influxql::ast::Privilege;
+use tidemark_meta::{Command, MetaError, Privilege as Granted};
+
 use super::{Environment, Result, ddl};
-use crate::influxql::ast::Privilege;
-use crate::meta::{Command, MetaError, Privilege as Granted};
 
 /// Creates a user. Succeeds if the user already exists with the same password and admin flag.
 pub async fn create(environment: &impl Environment, name: &str, password: &str, admin: bool) -> Result<()> {

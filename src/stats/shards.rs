@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_config::Config;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::stats::{ShardStats, ShardsStats};
-use tidemark_engine::together::together;
+use tidemark_engine::task::join::together;
+use tidemark_meta::DatabaseInfo;
 
 use super::Statistic;
-use crate::config::Config;
 use crate::cores::Cores;
-use crate::meta::DatabaseInfo;
 
 /// The names of the statistics that this module produces.
 pub const NAMES: [&str; 4] = ["database", "shard", "tsm1_cache", "tsm1_filestore"];
@@ -121,12 +121,12 @@ fn of_shard(database: &str, policy: &str, stats: &ShardStats, config: &Config) -
 mod tests {
     use std::sync::Arc;
 
+    use tidemark_config::Effective;
     use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
     use tidemark_engine::stats::ShardWrites;
+    use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
     use super::*;
-    use crate::config::Effective;
-    use crate::meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
     /// Builds a retention policy from `(group ID, is live, shard IDs)` tuples.
     fn policy(name: &str, groups: &[(u64, bool, &[u64])]) -> Arc<RetentionPolicyInfo> {

@@ -8,8 +8,7 @@
 use std::fmt;
 
 use tidemark_engine::Error;
-
-use crate::meta::MetaError;
+use tidemark_meta::MetaError;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum WriteError {

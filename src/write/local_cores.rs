@@ -7,13 +7,14 @@ use std::sync::Arc;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
-use tidemark_engine::together::together;
+use tidemark_engine::task::join::together;
+use tidemark_meta::{Command, Data, MetaError};
 
 use super::replicas::Local;
 use super::{Backend, Consistency, Routed, WriteError};
-use crate::cluster::{Nodes, types};
+use crate::cluster::Nodes;
+use crate::cluster::replication::field_types;
 use crate::cores::{Cores, UnderWay};
-use crate::meta::{Command, Data, MetaError};
 
 #[derive(Clone)]
 pub struct LocalCores {
@@ -64,7 +65,7 @@ impl Local for LocalCores {
         group: ShardGroupId,
         asked: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, String> {
-        types::decide(&self.cores, nodes, group, asked).await
+        field_types::decide(&self.cores, nodes, group, asked).await
     }
 }
 

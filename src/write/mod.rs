@@ -6,26 +6,25 @@
 //!    per shard. Missing shard groups are created.
 //! 4. Send the batches to all shard owners concurrently, and wait until they are durable.
 //! 5. If points were dropped, report the reason for the first such line.
-//! 6. Record late points ([`late`]) and copy points to subscriptions ([`tap`]). The caller, which knows the
+//! 6. Record late points ([`late_points`]) and copy points to subscriptions ([`subscription_tap`]). The caller, which knows the
 //!    client, records rejected lines ([`rejects`]).
 //!
 //! Points from other protocols ([`Points`]) enter at step 3.
 //!
 //! Nothing is written until the whole body has arrived. The caller either buffers the body or streams it in
-//! ([`early`]). A large body is sent in several rounds, so that its batches do not double its memory use.
+//! ([`streaming`]). A large body is sent in several rounds, so that its batches do not double its memory use.
 
 pub mod consistency;
-pub mod early;
 pub mod error;
-pub mod late;
+mod field_types;
+pub mod late_points;
 pub mod local_cores;
-pub mod refused;
 pub mod rejects;
 pub mod replicas;
 pub mod router;
-pub mod tap;
-mod turns;
-mod types;
+mod stream_queue;
+pub mod streaming;
+pub mod subscription_tap;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -34,22 +33,22 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use tidemark_engine::store::WriteOutcome;
+use tidemark_line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
+use tidemark_meta::{Data, MetaError};
+use tidemark_runtime::retention_clock::settled;
 
-use crate::line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
-use crate::meta::{Data, MetaError};
-use crate::runtime::settled::settled;
 use router::{Drops, Router};
-use turns::Turns;
+use stream_queue::Turns;
 
 pub use consistency::Consistency;
-pub use early::Early;
 pub use error::WriteError;
-pub use late::Late;
+pub use late_points::Late;
 pub use local_cores::LocalCores;
 pub use rejects::{Rejects, Senders};
 pub use replicas::Replicas;
 pub use router::Routed;
-pub use tap::Taps;
+pub use streaming::Early;
+pub use subscription_tap::Taps;
 
 /// The server's write backend.
 pub type Owners = Replicas<LocalCores>;
@@ -278,7 +277,7 @@ impl<B: Backend> Writer<B> {
             self.read_again(request, body, spare, &mut self.late.noting(database, policy, request.now)).await;
         }
         if is_wanted {
-            let mut copying = tap::Copying::default();
+            let mut copying = subscription_tap::Copying::default();
             self.read_again(request, body, spare, &mut copying).await;
             self.taps.give(database, policy, &copying.into_lines());
         }
@@ -311,7 +310,7 @@ impl<B: Backend> Writer<B> {
     fn policy(
         &self,
         request: &WriteRequest<'_>,
-    ) -> Result<Arc<crate::meta::RetentionPolicyInfo>, WriteError> {
+    ) -> Result<Arc<tidemark_meta::RetentionPolicyInfo>, WriteError> {
         let catalogue = self.backend.catalogue();
         let database = catalogue
             .database(request.database)

@@ -12,10 +12,9 @@ use hashbrown::HashMap;
 use tidemark_engine::index::fields::FieldTypeConflict;
 use tidemark_engine::model::{Batch, BatchBuilder};
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
-
-use crate::line_protocol::{Flow, PASSING, Point, Refusal, Sink};
-use crate::meta::data::shard_position;
-use crate::meta::{Data, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_line_protocol::{Flow, PASSING, Point, Refusal, Sink};
+use tidemark_meta::data::shard_position;
+use tidemark_meta::{Data, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 /// The caller should send the batches at this count, because a body may touch any number of shard groups.
 const BATCHES_MAX: usize = 1_024;

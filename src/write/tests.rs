@@ -8,9 +8,9 @@ use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldTypeConflict;
 use tidemark_engine::model::{Batch, FieldType, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::store::DropReason;
+use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use super::*;
-use crate::meta::{DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 const HOUR: i64 = 3_600_000_000_000;
 const NOW: i64 = 400_000 * HOUR;
@@ -357,9 +357,9 @@ fn a_named_policy_gets_the_points() {
     assert_eq!(written, Ok(Written { points: 2 }));
 }
 
-fn subscribe(writer: &Writer<Fake>) -> flume::Receiver<tap::Lines> {
+fn subscribe(writer: &Writer<Fake>) -> flume::Receiver<subscription_tap::Lines> {
     let (sender, copies) = flume::unbounded();
-    writer.taps.replace(vec![tap::Tap {
+    writer.taps.replace(vec![subscription_tap::Tap {
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),
         sender,

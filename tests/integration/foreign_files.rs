@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use tidemark::meta::codec::{decode_data, encode_data};
+use tidemark_meta::codec::{decode_data, encode_data};
 
 use crate::backup::{printed, tidemarkd};
 use crate::move_in::weeks;

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use tidemark::influxdb::catalogue::{
+use tidemark_engine::model::{ColumnData, StringColumn};
+use tidemark_tools::tsm1::meta::{
     Catalogue, ContinuousQuery, Database, Group, Policy, Privilege, Shard, Subscription, User,
 };
-use tidemark::influxdb::tsm_writer::TsmWriter;
-use tidemark_engine::model::{ColumnData, StringColumn};
+use tidemark_tools::tsm1::tsm_writer::TsmWriter;
 
 use crate::backup::{command, printed, tidemarkd};
 use crate::kill::seed;

@@ -8,7 +8,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tidemark::cluster::Call;
 use tidemark_net::mux::Refusal;
-use tidemark_net::mux::asking::{Asking, Heard, Question};
+use tidemark_net::mux::client::{Asking, Heard, Question};
 use tidemark_net::mux::handshake::{Handshake, Identity, Lane, Room, Secret};
 
 use super::support::receiver::LOCALHOST;

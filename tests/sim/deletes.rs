@@ -1,7 +1,7 @@
 //! Tests of deletes on a single node.
 
-use tidemark::runtime::sim::Simulation;
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_runtime::sim::Simulation;
 
 use crate::node::Node;
 

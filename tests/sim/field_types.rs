@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use futures_lite::future::zip;
-use tidemark::query::result::Cell;
-use tidemark::runtime::sim::Simulation;
 use tidemark::write::Consistency;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{BatchBuilder, SeriesKey, Value};
 use tidemark_engine::store::ShardWrite;
+use tidemark_query::result::Cell;
+use tidemark_runtime::sim::Simulation;
 
 use crate::cluster::NODES;
-use crate::copies::simulated;
 use crate::node::Node;
 use crate::outages::node;
+use crate::repair::simulated;
 
 const CORES: usize = 3;
 const WEEK: i64 = 7 * 86_400_000_000_000;

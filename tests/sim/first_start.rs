@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_lite::future::or;
-use tidemark::runtime::sim::Simulation;
 use tidemark::write::Consistency;
 use tidemark_engine::disk::sim::{SimDisk, Stopped};
 use tidemark_net::socket::sim::{Faults, Network};
+use tidemark_runtime::sim::Simulation;
 
 use crate::cluster::with_a_deep_stack;
 use crate::node::{Around, Node, Place};

@@ -6,8 +6,8 @@ use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, One, Quorum};
 
 use crate::cluster::World;
-use crate::copies::{ROWS, all_have, simulated};
 use crate::outages::{each_has, node, settled};
+use crate::repair::{ROWS, all_have, simulated};
 
 const ANEW: &str = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 3";
 

@@ -6,12 +6,11 @@
 //! (default 60), and `TIDEMARK_SIM_SEED` sets the first seed.
 
 mod cluster;
-mod copies;
+mod crash_recovery;
 mod deletes;
 mod field_types;
 mod first_start;
 mod lagging;
-mod life;
 mod node;
 #[path = "../oracle/mod.rs"]
 mod oracle;
@@ -19,6 +18,7 @@ mod outages;
 mod overwrites;
 mod owners;
 mod peers;
+mod repair;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -33,9 +33,9 @@ fn a_node_keeps_its_word_through_any_fault() {
     let first = number("TIDEMARK_SIM_SEED", 1);
     let count =
         number("TIDEMARK_SIM_SEEDS", if std::env::var_os("TIDEMARK_SIM_SEED").is_some() { 1 } else { 60 });
-    let mut tally = life::Tally::default();
+    let mut tally = crash_recovery::Tally::default();
     for seed in first..first + count {
-        let run = catch_unwind(AssertUnwindSafe(|| life::run(seed, &mut tally)));
+        let run = catch_unwind(AssertUnwindSafe(|| crash_recovery::run(seed, &mut tally)));
         let failure = match run {
             Ok(Ok(_)) => continue,
             Ok(Err(wrong)) => wrong,
@@ -55,7 +55,8 @@ fn a_node_keeps_its_word_through_any_fault() {
 #[test]
 fn a_node_runs_the_same_way_every_time_from_one_seed() {
     for seed in 1..=4 {
-        let [first, second] = [(); 2].map(|()| life::run(seed, &mut life::Tally::default()));
+        let [first, second] =
+            [(); 2].map(|()| crash_recovery::run(seed, &mut crash_recovery::Tally::default()));
         assert_eq!(
             first.map(|disk| node::digest(&disk)),
             second.map(|disk| node::digest(&disk)),

@@ -7,34 +7,33 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark::cluster::writes::Writes;
+use tidemark::cluster::replication::remote_write::Writes;
 use tidemark::cluster::{Access, Greeter, Nodes, Peers};
-use tidemark::config::{Config, Effective};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{CatalogueExchange, Core, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
 use tidemark::cores::{
     CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, MeshEnd,
     QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats,
 };
-use tidemark::influxql::{Parameters, parse_query};
-use tidemark::line_protocol::Precision;
-use tidemark::query::Reject;
-use tidemark::query::result::{Cell, Collected};
-use tidemark::runtime::sim::Simulation;
-use tidemark::runtime::{LocalFuture, Priority, Runtime};
-use tidemark::server::identity::Identity;
-use tidemark::server::join::About;
-use tidemark::server::nodes::{self, Calls};
-use tidemark::server::start::{Disks, GATES, Started, start};
+use tidemark::server::bootstrap::identity::Identity;
+use tidemark::server::bootstrap::join::About;
+use tidemark::server::bootstrap::open::{Disks, GATES, Started, start};
+use tidemark::server::rpc_listener::{self, Calls};
 use tidemark::server::wals_replayed;
 use tidemark::statement::executor::{Asked, Executor};
 use tidemark::write::{Consistency, Owners, WriteError, WriteRequest, Writer};
+use tidemark_config::{Config, Effective};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::{DatabaseId, NodeId};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardRef};
+use tidemark_influxql::{Parameters, parse_query};
+use tidemark_line_protocol::Precision;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::sim::Network;
+use tidemark_query::Reject;
+use tidemark_query::result::{Cell, Collected};
+use tidemark_runtime::sim::Simulation;
+use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::oracle::Stored;
 
@@ -58,7 +57,7 @@ struct NodeCore {
     core: Core<SimDisk>,
     writer: Rc<Writer<Owners>>,
     executor: Executor,
-    meta: Option<tidemark::meta::MetaStore>,
+    meta: Option<tidemark_meta::MetaStore>,
 }
 
 /// The services of one core: query executor, writer and peer connections.
@@ -244,11 +243,11 @@ impl Node {
             let peers = place.map(|place| {
                 let connector = Rc::new(place.network.connector(place.address.ip()));
                 let greeter = Greeter::new(runtime.clone(), connector, access.clone());
-                nodes::start(greeter, listener.clone(), REQUEST_BYTES, core == 0, Rc::clone(&calls)).0
+                rpc_listener::start(greeter, listener.clone(), REQUEST_BYTES, core == 0, Rc::clone(&calls)).0
             });
             let neighbours = peers.as_ref().zip(place).filter(|_| core == 0).map(|(peers, place)| {
                 let dropped = Rc::new(|why| panic!("{why}"));
-                nodes::neighbours(runtime, peers, &place.join, catalogue_way.1.clone(), dropped)
+                rpc_listener::neighbours(runtime, peers, &place.join, catalogue_way.1.clone(), dropped)
             });
             let (started, above) = (started.clone(), Rc::<Above>::default());
             let (failed, own) = (setup.checkpoint.failed(), runtime.clone());
@@ -281,7 +280,8 @@ impl Node {
                 above.follow_nodes();
                 let writes = Writes::new(core.cores.clone(), Rc::new(peers.clone()));
                 let (owners, disk) = (writer.backend(), disk.clone());
-                let joined = nodes::join(&core.cores, &executor, owners, &config, peers, disk, meta.clone());
+                let joined =
+                    rpc_listener::join(&core.cores, &executor, owners, &config, peers, disk, meta.clone());
                 let hints = joined.await.map_err(|error| error.to_string())?;
                 calls.begin(writes.noting_gaps(&hints), executor.clone());
             }

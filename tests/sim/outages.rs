@@ -4,14 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::zip;
-use tidemark::query::result::Cell;
 use tidemark::write::Consistency::{All, One, Quorum};
 use tidemark_engine::model::NodeId;
-use tidemark_engine::together::together;
+use tidemark_engine::task::join::together;
+use tidemark_query::result::Cell;
 
 use crate::cluster::{NODES, World};
-use crate::copies::{ROWS, all_have, begin, simulated};
 use crate::node::Node;
+use crate::repair::{ROWS, all_have, begin, simulated};
 
 const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
 const SOON: Duration = Duration::from_secs(10);

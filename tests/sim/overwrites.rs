@@ -1,11 +1,11 @@
 //! Tests of which write wins when a point is overwritten in a cluster.
 
-use tidemark::query::result::Cell;
 use tidemark::write::Consistency;
+use tidemark_query::result::Cell;
 
 use crate::cluster::NODES;
-use crate::copies::simulated;
 use crate::outages::node;
+use crate::repair::simulated;
 
 const CORES: usize = 3;
 

@@ -3,14 +3,16 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use tidemark::cluster::writes::{Taken, Writes, fields_from, put_batch, put_fields, taken_from};
+use tidemark::cluster::replication::remote_write::{
+    Taken, Writes, fields_from, put_batch, put_fields, taken_from,
+};
 use tidemark::cluster::{Access, Call, Greeter, Peers};
-use tidemark::runtime::sim::Simulation;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, Value};
 use tidemark_net::socket::sim::{Faults, Network};
+use tidemark_runtime::sim::Simulation;
 
 use crate::node::Node;
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use futures_lite::future::{or, yield_now};
 use tidemark::cluster::{Answer, Call, CallError, NodeState, Nodes, Pieces};
-use tidemark::meta::{Command, Data, PendingDelete};
-use tidemark::query::result::{Cell as Shown, Collected};
-use tidemark::runtime::sim::Simulation;
-use tidemark::runtime::{LocalFuture, Priority, Runtime};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
+use tidemark_meta::{Command, Data, PendingDelete};
+use tidemark_query::result::{Cell as Shown, Collected};
+use tidemark_runtime::sim::Simulation;
+use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::node::{Around, Node};
 

@@ -1,7 +1,7 @@
 //! Reads the cached rows of a series, either in one call or incrementally.
 
 use super::late::Late;
-use super::scattered::{Place, Scattered};
+use super::out_of_order::{Place, Scattered};
 use super::transposed::{Order, ReusedRows, Transposed};
 use super::{
     CHUNK_HEADER_BYTES, Cache, LONG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, RowList, le_i64, le_u32,

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::scattered::Scattered;
+use super::out_of_order::Scattered;
 use super::take;
 use crate::index::active::{Shape, ShapePosition};
 use crate::limits::{CELLS_MAX, PIECE_BYTES_MAX, rows_max};

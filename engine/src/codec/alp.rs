@@ -15,10 +15,9 @@
 use std::mem::ManuallyDrop;
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
-use super::integer;
 use super::lanes::{Lanes, SHIFTED};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
-use super::{DecodeError, Few};
+use super::{DecodeError, Few, integer};
 
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];

@@ -13,9 +13,8 @@
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::delta::{Sums, differences, min_max};
 use super::lanes::{Lanes, map_in_place, map_one};
-use super::patched;
 use super::varint::{put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
-use super::{DecodeError, Few};
+use super::{DecodeError, Few, patched};
 
 const CONSTANT: u8 = 0;
 const FRAME: u8 = 1;

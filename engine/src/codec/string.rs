@@ -5,9 +5,8 @@
 //! 1 dictionary  distinct strings as a list, packed ids
 //! ```
 
-use super::DecodeError;
-use super::dictionary;
 use super::varint::{put_varint, take_byte, take_bytes, take_count, take_length};
+use super::{DecodeError, dictionary};
 use crate::model::StringColumn;
 
 const LIST: u8 = 0;

@@ -14,10 +14,9 @@
 
 use super::bitpack::{pack, unpack, width_of};
 use super::delta::{Sums, min_max};
-use super::integer;
 use super::lanes::map_in_place;
 use super::varint::{put_scaled, put_varint, put_zigzag, take_byte, take_scaled, take_varint, take_zigzag};
-use super::{DecodeError, Few};
+use super::{DecodeError, Few, integer};
 
 const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;

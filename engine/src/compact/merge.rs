@@ -23,9 +23,9 @@ use smallvec::SmallVec;
 
 use crate::cache::Cache;
 use crate::codec::Temperature;
-use crate::compact::cache_lane::CacheLane;
+use crate::compact::cache_input::CacheLane;
 use crate::compact::file::ShardFile;
-use crate::compact::lane::{Lane, Series};
+use crate::compact::input::{Lane, Series};
 use crate::compact::ordering::merged;
 use crate::compact::plan::FILES_MIN;
 use crate::compact::small::SmallRows;
@@ -36,8 +36,8 @@ use crate::error::Result;
 use crate::index::active::ActiveIndex;
 use crate::model::versions::last_before;
 use crate::model::{Rows, TimeRange, Version, in_parts};
-use crate::pace::Pace;
 use crate::pool::{Charge, Pool};
+use crate::task::yield_budget::Pace;
 use crate::tsm::{BLOCK_ROWS_MAX, BlockCache, FileMeta, TsmWriter};
 
 /// Bytes of block data read ahead per file.

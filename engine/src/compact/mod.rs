@@ -8,14 +8,14 @@
 //! * [`tombstone`] represents deletes as predicates.
 //! * [`manifest`] lists a shard's files. Replacing it atomically activates new files and retires old ones.
 
-mod cache_lane;
+mod cache_input;
 pub mod file;
-mod lane;
+mod input;
 pub mod manifest;
 pub mod merge;
+pub mod offline;
 pub(crate) mod ordering;
 pub mod plan;
 mod small;
 pub mod snapshot;
 pub mod tombstone;
-pub mod whole;

@@ -5,7 +5,7 @@
 
 use smallvec::SmallVec;
 
-use crate::compact::lane::Lane;
+use crate::compact::input::Lane;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Column, FieldType, Rows};

@@ -12,8 +12,8 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::model::{Column, Rows, Version};
-use crate::pace::Pace;
 use crate::pool::{Charge, Pool};
+use crate::task::yield_budget::Pace;
 use crate::tsm::{BlockCache, FieldId, FileMeta, TsmWriter};
 
 /// The writer's memory charge is updated once per this many series.

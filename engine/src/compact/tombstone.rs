@@ -15,9 +15,8 @@
 
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
-use crate::model::TagFilter;
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
-use crate::model::{Rows, TimeRange, Version, series_key};
+use crate::model::{Rows, TagFilter, TimeRange, Version, series_key};
 use crate::tsm::FileMeta;
 
 /// Selects the rows that a delete applies to.

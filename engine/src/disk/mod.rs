@@ -8,9 +8,9 @@
 //!
 //! Paths are relative to the disk's root and use `/`.
 
-mod aside;
+pub mod blocking;
 mod buffer;
-pub mod plain;
+mod overlay;
 mod removal;
 #[cfg(feature = "sim")]
 pub mod sim;

@@ -15,8 +15,8 @@ use hashbrown::HashMap;
 use super::slots::Slots;
 use crate::limits::SORT_RUN_MAX;
 use crate::model::{Batch, Field, FieldType, SeriesTable, ShapeRef};
-use crate::pace::Pace;
 use crate::prefetch::prefetch;
+use crate::task::yield_budget::Pace;
 
 /// Identifies a series within one [`ActiveIndex`].
 pub type SeriesPosition = u32;

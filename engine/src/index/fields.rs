@@ -1,7 +1,7 @@
 //! Field types, tracked per shard group and measurement and shared by all shards of the group.
 //!
 //! [`FieldTypes`] is a per-core cache. It stores only types confirmed by the group's
-//! [`FieldTypeAuthority`](super::registrar::FieldTypeAuthority), where the first type to arrive wins. A
+//! [`FieldTypeAuthority`](super::type_authority::FieldTypeAuthority), where the first type to arrive wins. A
 //! cached type is therefore final until the group is dropped or the measurement loses its last series.
 //!
 //! These types only determine which writes are accepted. Stored values retain their own types (see

@@ -9,7 +9,7 @@
 
 pub mod active;
 pub mod fields;
-pub mod registrar;
 mod slots;
 pub mod tag_filter;
-mod tag_filter_coded;
+mod tag_filter_binary;
+pub mod type_authority;

@@ -7,10 +7,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 
 use crate::error::{Error, Result};
-use crate::model::TagFilter;
-use crate::model::series_key;
 use crate::model::varint::{put_varint, take_varint};
-use crate::pace::Pace;
+use crate::model::{TagFilter, series_key};
+use crate::task::yield_budget::Pace;
 
 /// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;

@@ -6,9 +6,9 @@
 //! require UTF-8.
 
 pub mod batch;
-pub mod coded;
+pub mod binary;
 pub mod column;
-pub mod column_coded;
+pub mod column_binary;
 pub mod field;
 pub mod id;
 pub mod kernel;

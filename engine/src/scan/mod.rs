@@ -17,23 +17,23 @@
 //!
 //! The query layer also uses [`merge_partials`] and [`filter::Program`] directly.
 
+pub mod aggregate;
+pub mod binary;
 pub mod budget;
-pub mod catalog;
-pub mod coded;
 pub mod cursor;
 pub mod filter;
-pub mod first;
-pub mod fold;
 pub mod gather;
-pub mod in_order;
+pub mod ordered;
 pub mod partial;
 pub mod passes;
 pub mod projection;
 pub mod request;
 pub mod rows;
+pub mod schema_query;
 pub mod select;
 pub mod source;
 pub mod tag_sets;
+pub mod top_series;
 pub mod window;
 
 use std::collections::VecDeque;
@@ -42,17 +42,17 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::pool::Reservation;
 use crate::shard::ShardView;
+use aggregate::Fold;
 use budget::Budget;
-use fold::Fold;
-use in_order::InOrder;
+use ordered::InOrder;
 use projection::Projection;
 use request::{PartialColumn, ScanChunk, ScanGroup, ScanOutput, ScanRequest};
 use rows::{CHUNK_ROWS, Merge, Reading, TOP_ROWS_MAX, Top};
 use source::{FoundSeries, ShardSources, Sources};
 use tag_sets::{BlockKeeping, Members, TagSets};
 
-pub use catalog::catalog;
 pub use partial::merge_partials;
+pub use schema_query::catalog;
 
 /// Approximate setup cost in nanoseconds per column or call. A request can have thousands of them.
 const COLUMN_NS: u64 = 200;

@@ -15,8 +15,7 @@ use super::rows::{Keys, Reading, SeriesRows, chunk_rows, directed, gathered};
 use super::source::{FoundSeries, Reads, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::TagFilter;
-use crate::model::TimeRange;
+use crate::model::{TagFilter, TimeRange};
 
 /// Number of rows sorted or copied between yield checks.
 const STEP_ROWS: usize = 1024;

@@ -11,8 +11,8 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, Work, about_measurement};
 use crate::model::TagFilter;
-use crate::pace::Pace;
 use crate::postings::{Positions, intersect, subtract, union};
+use crate::task::yield_budget::Pace;
 use crate::tsm::TsmReader;
 
 /// If more than `1 / DENSE_DIVISOR` of the series match, the filter is applied to each key instead, because

@@ -13,8 +13,7 @@ use super::rows::TOP_ROWS_MAX;
 use super::source::{FoundSeries, Reads, SeriesStream, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::TagFilter;
-use crate::model::TagNames;
+use crate::model::{TagFilter, TagNames};
 
 /// Series lists may use `1 / BUDGET_DIVISOR` of the free budget.
 const BUDGET_SHARE: u64 = 2;

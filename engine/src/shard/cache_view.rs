@@ -11,8 +11,8 @@ use crate::compact::snapshot::read_piece;
 use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
 use crate::limits::rows_max;
 use crate::model::{FieldType, Rows, TimeRange, Version, series_key};
-use crate::pace::Pace;
-use crate::pace::sorted::sorted;
+use crate::task::sort::sorted;
+use crate::task::yield_budget::Pace;
 
 /// The field count that is assumed when a read selects all fields. It is deliberately high.
 const FIELDS_UNKNOWN: usize = 1024;

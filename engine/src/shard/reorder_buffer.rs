@@ -129,9 +129,8 @@ mod tests {
     use super::super::Shard;
     use crate::cache::Part;
     use crate::disk::sim::SimDisk;
-    use crate::model::ShardRef;
     use crate::model::batch::put_value;
-    use crate::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, Value};
+    use crate::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, ShardRef, Value};
 
     fn shard() -> Shard<SimDisk> {
         Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) })

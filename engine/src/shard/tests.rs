@@ -6,9 +6,8 @@ use super::*;
 use crate::cache::{Cache, Part};
 use crate::disk::sim::SimDisk;
 use crate::model::batch::put_value;
-use crate::model::{BatchBuilder, SeriesKey, ShardGroupId, Value};
-use crate::model::{FieldType, TimeRange};
-use crate::pace::Pace;
+use crate::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, TimeRange, Value};
+use crate::task::yield_budget::Pace;
 
 fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = i64>, sign: i64) {
     let (key, mut builder) = (SeriesKey::build(b"m", &[]), BatchBuilder::new());

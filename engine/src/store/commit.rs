@@ -11,10 +11,9 @@ use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
-use crate::model::ShardRef;
-use crate::model::{ShardId, Version};
+use crate::model::{ShardId, ShardRef, Version};
 use crate::pool::Reservation;
-use crate::wait::Signal;
+use crate::task::notify::Signal;
 use crate::wal::Entry;
 
 /// Approximate extra bytes that a row of a small series uses in a cache, compared with a batch.

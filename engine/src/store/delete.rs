@@ -26,11 +26,10 @@ use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::SORT_RUN_MAX;
-use crate::model::ShardId;
-use crate::model::ShardRef;
+use crate::model::{ShardId, ShardRef};
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
-use crate::together::together;
+use crate::task::join::together;
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed

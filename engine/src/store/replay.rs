@@ -13,12 +13,11 @@ use super::{EntryKind, ForeignEntry, Placement, RemovalNotice, ReplayedWal, Stor
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::index::registrar::read_types;
+use crate::index::type_authority::read_types;
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
-use crate::model::ShardRef;
-use crate::model::{Batch, ShardGroupId, ShardId};
-use crate::together::together;
+use crate::model::{Batch, ShardGroupId, ShardId, ShardRef};
+use crate::task::join::together;
 use crate::wal::{Entry, WalReplay};
 
 /// Number of directories to read concurrently. Each takes several disk round trips, and a node may have

@@ -3,10 +3,9 @@
 use super::Store;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::ShardRef;
-use crate::model::series_key;
-use crate::pace::Pace;
+use crate::model::{ShardRef, series_key};
 use crate::stats::{ShardStats, ShardsStats};
+use crate::task::yield_budget::Pace;
 
 /// Approximate cost of hashing and recording one measurement name.
 const NAME_NS: u64 = 100;

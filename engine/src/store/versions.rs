@@ -28,8 +28,7 @@ use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::Plan;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::ShardRef;
-use crate::model::{Batch, BatchBuilder, ShardId, TimeRange, Version};
+use crate::model::{Batch, BatchBuilder, ShardId, ShardRef, TimeRange, Version};
 use crate::shard::{FileSet, Shard, Unfinished};
 
 /// The watermark of a node without peers.

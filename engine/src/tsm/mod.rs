@@ -50,17 +50,17 @@
 
 pub mod block;
 pub mod block_cache;
-mod followed;
 pub mod footer;
 pub mod index;
+pub mod inline_block;
 pub mod key_set;
 mod open_file;
-pub mod plain;
 mod reader;
 pub mod schema;
 pub mod scrub;
 pub mod statistics;
 mod tag_page;
+mod tag_reuse;
 pub mod tags;
 pub mod writer;
 

@@ -6,7 +6,7 @@
 use super::reader::TsmReader;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::pace::Pace;
+use crate::task::yield_budget::Pace;
 
 /// A scrub in progress. It keeps the file open.
 pub struct Scrub<D: Disk> {

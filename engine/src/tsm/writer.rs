@@ -13,11 +13,11 @@ use super::block::{
     BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockShape, put_chunks,
 };
 use super::block_cache::{BlockBytes, BlockCache, Cached};
-use super::followed::Followed;
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
 use super::index::{BlockEntry, IndexPage, PageBuilder, TopLevel, compress_page, shared_prefix};
 use super::reader::TsmReader;
 use super::schema::{FieldEntry, Schema, TagPageEntry};
+use super::tag_reuse::Followed;
 use super::tags::TagBuilder;
 use super::{FieldId, TEMPORARY_SUFFIX};
 use crate::checksum;
@@ -26,7 +26,7 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_f
 use crate::error::{Error, Result};
 use crate::limits::rows_max;
 use crate::model::{Column, ColumnData, FieldType, Version, series_key};
-use crate::pace::Pace;
+use crate::task::yield_budget::Pace;
 
 /// The size of each disk write: large enough for full disk throughput, and small enough for a core's memory
 /// budget.

@@ -10,14 +10,13 @@ use std::collections::BTreeMap;
 use futures_lite::future::{block_on, or};
 use tidemark_engine::cache::Part;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{
-    Batch, BatchBuilder, Field, FieldType, Rows, SeriesKey, ShardGroupId, ShardId, Value, Version,
+    Batch, BatchBuilder, Field, FieldType, Rows, SeriesKey, ShardGroupId, ShardId, ShardRef, Value, Version,
 };
-use tidemark_engine::pace::Pace;
 use tidemark_engine::shard::ShardView;
 use tidemark_engine::store::{ShardWrite, Step, Store, StoreOptions, WriteOutcome};
+use tidemark_engine::task::yield_budget::Pace;
 use tidemark_engine::tsm::Wanted;
 use tidemark_engine::{Error, Result};
 

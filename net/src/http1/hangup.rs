@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_lite::stream::{Fuse, Stream, StreamExt};
 
 use super::Connection;
-use super::answer::Chunks;
+use super::response::Chunks;
 use crate::limits::PROBE_AFTER;
 
 /// The start of every status line.

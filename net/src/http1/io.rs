@@ -13,8 +13,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use super::Connection;
-use super::address::{Overflow, RequestLine};
 use super::hangup::{Probe, STATUS_PREFIX, Step};
+use super::request_target::{Overflow, RequestLine};
 use crate::socket::Stream;
 
 /// Maximum bytes zeroed for one `poll_read` call.

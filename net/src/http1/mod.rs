@@ -13,12 +13,12 @@
 //! can be reused. Otherwise the response carries `Connection: close`, and the socket lingers so that the peer
 //! can read it.
 
-mod address;
-mod answer;
 mod body;
 pub mod client;
 mod hangup;
 mod io;
+mod request_target;
+mod response;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -41,10 +41,10 @@ use crate::pool::Pool;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
 
-pub use address::query;
-pub use answer::{Answer, ChunkSender, answer_length};
 pub use body::{Body, Encoding, Pieces, RequestBody, content_length, lacks_length};
 pub use hangup::Cancellation;
+pub use request_target::query;
+pub use response::{Answer, ChunkSender, answer_length};
 
 /// The open connections of one core; cheap to clone.
 #[derive(Clone)]

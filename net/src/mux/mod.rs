@@ -20,12 +20,12 @@
 //! - At most two frames of input are buffered. The consumer of the events owns the received data of each
 //!   call.
 
-pub mod asking;
+pub mod client;
 pub mod connection;
 pub mod flow;
 pub mod frame;
 pub mod handshake;
-pub mod serving;
+pub mod server;
 #[cfg(test)]
 mod tests;
 

@@ -5,10 +5,10 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::asking::{Asking, Heard, Question};
+use super::client::{Asking, Heard, Question};
 use super::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
 use super::handshake::Room;
-use super::serving::{Asked, Serving};
+use super::server::{Asked, Serving};
 use super::{Reason, Refusal};
 
 const ROOM: Room = Room { request_bytes: 150_000, urgent_bytes: 20_000 };

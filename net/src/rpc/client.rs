@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use super::Clock;
-use super::moving::{Shared, Side, move_bytes};
+use super::driver::{Shared, Side, move_bytes};
 use crate::error::Result;
-use crate::mux::asking::{Asking, Heard, Question};
+use crate::mux::client::{Asking, Heard, Question};
 use crate::mux::connection::Wire;
 use crate::mux::handshake::Agreed;
 use crate::mux::{Reason, Refusal};

@@ -4,7 +4,7 @@
 //! Each constructor returns a future that drives the connection, and the caller spawns it.
 
 pub mod client;
-mod moving;
+mod driver;
 pub mod server;
 #[cfg(all(test, feature = "sim"))]
 mod tests;

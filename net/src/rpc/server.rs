@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use super::Clock;
-use super::moving::{Shared, Side, move_bytes};
+use super::driver::{Shared, Side, move_bytes};
 use crate::error::Result;
 use crate::mux::connection::Wire;
 use crate::mux::handshake::Room;
-use crate::mux::serving::{Asked, Serving};
+use crate::mux::server::{Asked, Serving};
 use crate::mux::{Reason, Refusal};
 use crate::pool::{Pool, Reservation};
 use crate::socket::BoxStream;

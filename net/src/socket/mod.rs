@@ -4,12 +4,11 @@
 //! connections before reading from them, so that they can move to another core. [`uring`] is the production
 //! implementation and `sim` the simulated one.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::{fmt, io};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 

@@ -5,11 +5,10 @@
 //! or dropped under the lock, because a job may own the last reference to the pool.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 /// Enough concurrent requests to keep the cores of a server busy. The documentation of the parent module
 /// states this number.

@@ -6,8 +6,7 @@ use std::rc::Rc;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
-use tidemark_engine::model::ShardRef;
-use tidemark_engine::model::{Version, coded};
+use tidemark_engine::model::{ShardRef, Version, binary};
 use tidemark_engine::{Error, Result};
 
 use super::Server;
@@ -35,7 +34,7 @@ pub enum FileRequest {
     Settled { shard: ShardRef },
     /// Returns the core's WAL id and the position up to which the shard no longer needs that WAL.
     Replayed { shard: ShardRef },
-    /// Returns the shard's [`DigestStatus`](super::contents::DigestStatus).
+    /// Returns the shard's [`DigestStatus`](super::digest::DigestStatus).
     Content { shard: ShardRef },
     /// Reads a byte range of a listed file.
     Read { shard: ShardRef, file: u64, offset: u64, length: u64 },
@@ -72,11 +71,11 @@ impl<D: Disk> Server<D> {
                 return self.store.read_outgoing(shard, file, offset, length, self.now_ns()).await;
             }
             FileRequest::Settled { shard } => {
-                return Ok(coded::bytes_of(&self.store.settled_in(shard).await?.0));
+                return Ok(binary::bytes_of(&self.store.settled_in(shard).await?.0));
             }
-            FileRequest::Content { shard } => return Ok(coded::bytes_of(&self.content(shard)?)),
-            FileRequest::Replayed { shard } => return Ok(coded::bytes_of(&self.store.replayed(shard))),
-            FileRequest::Room => return Ok(coded::bytes_of(&self.store.free_bytes().await?)),
+            FileRequest::Content { shard } => return Ok(binary::bytes_of(&self.content(shard)?)),
+            FileRequest::Replayed { shard } => return Ok(binary::bytes_of(&self.store.replayed(shard))),
+            FileRequest::Room => return Ok(binary::bytes_of(&self.store.free_bytes().await?)),
         }
         Ok(Vec::new())
     }
@@ -97,7 +96,7 @@ impl<D: Disk> Server<D> {
         let mut replayed = Vec::new();
         for core in 0..self.cores.count() {
             let answer = self.cores.file(core, FileRequest::Replayed { shard }).await?;
-            replayed.extend(coded::whole::<(u64, u64)>(&answer));
+            replayed.extend(binary::whole::<(u64, u64)>(&answer));
         }
         self.store.take_copy(shard, &manifest, &replayed, self.now_ns()).await
     }

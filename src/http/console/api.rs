@@ -4,13 +4,13 @@ use std::rc::Rc;
 
 use http::Response;
 use serde_json::{Map, Value, json};
+use tidemark_meta::UserInfo;
 use tidemark_net::http1::{Answer, RequestBody};
 
 use super::super::reply::{self, JSON};
 use super::super::{Head, Http};
 use crate::error::ApiError;
-use crate::meta::UserInfo;
-use crate::statement::report::Topic;
+use crate::statement::node_status::Topic;
 
 pub const FOLDER: &str = "/ui/api/";
 

@@ -74,7 +74,7 @@ pub fn methods(path: &str) -> &'static [Method] {
 }
 
 impl Http {
-    pub(super) fn console_file(&self, head: &Head) -> Result<Response<Answer>, ApiError> {
+    pub(crate) fn console_file(&self, head: &Head) -> Result<Response<Answer>, ApiError> {
         let path = head.parts.uri.path();
         let Some(name) = path.strip_prefix(FOLDER) else {
             // The redirect is relative because a proxy may have added a path prefix.

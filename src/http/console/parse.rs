@@ -4,15 +4,15 @@
 //! authenticated user may call the route.
 
 use serde::Serialize;
+use tidemark_influxql::time_zone::Zone;
+use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
 use tidemark_net::http1::RequestBody;
+use tidemark_query::plan::condition::{self, Bounds, Clock};
 
 use super::super::query::{PARSED_HERE_MAX, bound};
 use super::super::{Head, Http};
 use crate::error::ApiError;
-use crate::influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
-use crate::query::plan::condition::{self, Bounds, Clock};
 use crate::statement::executor::{has_secret, is_change};
-use crate::time_zone::Zone;
 
 /// What running a statement does, in increasing order of risk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -1,7 +1,7 @@
 //! CREATE, ALTER, DROP, DELETE, GRANT, REVOKE, SET PASSWORD.
 
 use super::*;
-use crate::influxql::duration::format_duration;
+use crate::duration::format_duration;
 
 impl Parser<'_> {
     pub(super) fn parse_create(&mut self) -> Result<Statement> {

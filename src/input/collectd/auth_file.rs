@@ -3,8 +3,9 @@
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, SystemTime};
 
+use tidemark_runtime::Runtime;
+
 use super::protection::Users;
-use crate::runtime::Runtime;
 
 /// The minimum interval between checks of the file.
 const LOOKS_NS: u64 = 1_000_000_000;

@@ -6,13 +6,13 @@
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Value as Json, json};
-use tidemark_engine::pace::Pace;
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_line_protocol::Points;
 use tidemark_net::http1::{Answer, Encoding, RequestBody, lacks_length};
 use tidemark_net::socket::Peer;
 
 use super::{OpenTsdbInput, Put, add};
-use crate::line_protocol::Points;
-use crate::write::refused::RefusedLine;
+use crate::write::rejects::classify::RefusedLine;
 use crate::write::{Backend, Senders, WriteError};
 
 /// The maximum body size, both before and after decompression.
@@ -71,7 +71,7 @@ impl<B: Backend> OpenTsdbInput<B> {
             _ => (StatusCode::BAD_REQUEST, "could not read the body\n"),
         })?;
         let text =
-            body.strip_prefix(crate::line_protocol::BYTE_ORDER_MARK).unwrap_or(&body).trim_ascii_start();
+            body.strip_prefix(tidemark_line_protocol::BYTE_ORDER_MARK).unwrap_or(&body).trim_ascii_start();
         let problem = match text.first() {
             Some(b'[') => "json array decode error\n",
             Some(b'{') => "json object decode error\n",

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
-use crate::meta::command::Outcome;
-use crate::meta::data::*;
-use crate::meta::error::MetaError;
-use crate::meta::shard_group;
+use crate::command::Outcome;
+use crate::data::*;
+use crate::error::MetaError;
+use crate::shard_group;
 
 pub fn remove_node(data: &mut Data, id: NodeId) -> Result<Outcome, MetaError> {
     if data.node(id).is_none() {
@@ -140,8 +140,8 @@ fn each_live_group(data: &mut Data, mut act: impl FnMut(u32, &mut Arc<ShardGroup
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::meta::Command;
-    use crate::meta::apply::apply;
+    use crate::Command;
+    use crate::apply::apply;
 
     pub fn add_node(data: &mut Data, id: u64) {
         let node = Command::SetNode {
@@ -159,7 +159,7 @@ pub(super) mod tests {
     pub fn cluster(nodes: u64) -> Data {
         let mut data = Data::default();
         (1..=nodes).for_each(|id| add_node(&mut data, id));
-        let spec = crate::meta::RetentionPolicySpec { replica_n: Some(2), ..Default::default() };
+        let spec = crate::RetentionPolicySpec { replica_n: Some(2), ..Default::default() };
         let database = Command::CreateDatabase { name: "db".to_owned(), spec: Some(spec), autocreate: true };
         let group = Command::CreateShardGroup {
             database: "db".to_owned(),

@@ -159,7 +159,7 @@ mod tests {
     use super::super::tests::commands;
     use super::super::{decode_command, decode_data, encode_data};
     use super::*;
-    use crate::meta::Command;
+    use crate::Command;
 
     /// Metadata written by the last format 2 release after applying [`commands`], except those added later,
     /// and the `CreateShardGroup` in the test below.

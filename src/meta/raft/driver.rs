@@ -16,18 +16,17 @@ use ::raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapsho
 use ::raft::{Config, RawNode, SnapshotStatus, StateRole, Storage};
 use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::coded;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
 use tidemark_engine::{Error, Result};
+use tidemark_runtime::Priority;
 
-use super::catalogue::{Catalogue, Proposal, Seat, as_conf_change, changes_of};
 use super::log::Log;
 use super::message::{self, message_bytes, take_message};
 use super::proposals::Proposals;
+use super::state_machine::{Catalogue, Proposal, Seat, as_conf_change, changes_of};
 use super::{Applied, Asked, Decision, Leader, Shared};
-use crate::meta::Command;
-use crate::meta::store::{State, Store};
-use crate::runtime::Priority;
+use crate::Command;
+use crate::store::{State, Store};
 
 /// The Raft tick interval. The election timeout is between one and two times [`ELECTION_TICKS`]. Every
 /// heartbeat wakes all nodes.
@@ -289,7 +288,7 @@ impl<D: Disk> Driver<D> {
             Input::Forwarded(proposal) => {
                 self.lead_if_alone();
                 // If the proposal is dropped, its proposer retries it.
-                if self.is_leader() && coded::whole::<Proposal>(&proposal).is_ok() {
+                if self.is_leader() && binary::whole::<Proposal>(&proposal).is_ok() {
                     let _ = self.raw.propose(Vec::new(), proposal);
                 }
             }
@@ -545,7 +544,7 @@ impl<D: Disk> Driver<D> {
                 self.apply_change(&entry)?;
             } else if !entry.data.is_empty() {
                 let proposal: Proposal =
-                    coded::whole(&entry.data).map_err(|malformed| newer_release(malformed.0))?;
+                    binary::whole(&entry.data).map_err(|malformed| newer_release(malformed.0))?;
                 if let Some(outcome) = self.catalogue.decide(entry.index, &proposal) {
                     if let Ok(outcome) = &outcome {
                         dropped_shards.extend_from_slice(&outcome.dropped_shards);

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use ::raft::eraftpb::ConfState;
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::NodeId;
-use tidemark_engine::model::coded;
+use tidemark_engine::model::{NodeId, binary};
 
-use super::catalogue::{Change, Seat, as_conf_change};
 use super::driver::Driver;
+use super::state_machine::{Change, Seat, as_conf_change};
 
 /// A voter that has been unreachable for this long is replaced.
 const GONE_AFTER: Duration = Duration::from_secs(30);
@@ -63,7 +62,7 @@ impl<D: Disk> Driver<D> {
             Step::Nothing => {}
             Step::Change(changes) => {
                 // If the proposal is dropped, the next check computes the same change again.
-                let _ = self.raw.propose_conf_change(coded::bytes_of(&changes), as_conf_change(&changes));
+                let _ = self.raw.propose_conf_change(binary::bytes_of(&changes), as_conf_change(&changes));
             }
             Step::GiveWay => {
                 self.give_way();
@@ -75,7 +74,7 @@ impl<D: Disk> Driver<D> {
         let data = Arc::clone(&self.catalogue.data);
         let last_index = self.raw.raft.raft_log.last_index();
         let gone_ns = now_ns.saturating_sub(GONE_AFTER.as_nanos() as u64);
-        let peer = |info: &crate::meta::MemberInfo| {
+        let peer = |info: &crate::MemberInfo| {
             let member = info.member;
             let matched = self.raw.raft.prs().get(member).map_or(0, |progress| progress.matched);
             Peer {

@@ -4,7 +4,7 @@
 //! The Raft library panics on messages that violate its assumptions, so [`decode_message`] rejects them.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
-use tidemark_engine::model::coded::{self, Coded, Malformed, take_byte};
+use tidemark_engine::model::binary::{self, Coded, Malformed, take_byte};
 
 /// Maximum size of a Raft group, and of each list in a configuration.
 const MEMBERS_MAX: usize = 64;
@@ -217,7 +217,7 @@ pub fn take_message(bytes: &[u8], this: u64) -> Result<Message, Malformed> {
 
 /// Combines encoded messages into one RPC body.
 pub fn bundle(messages: &Vec<Vec<u8>>) -> Vec<u8> {
-    coded::bytes_of(messages)
+    binary::bytes_of(messages)
 }
 
 #[cfg(test)]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::Error;
-use tidemark_engine::model::coded::{self, Coded};
+use tidemark_engine::model::binary::{self, Coded};
 
 use super::Decision;
-use super::catalogue::{Catalogue, ProposalId};
-use crate::meta::{Command, Outcome};
+use super::state_machine::{Catalogue, ProposalId};
+use crate::{Command, Outcome};
 
 /// How long a proposal waits to be committed. Matches the timeout of InfluxDB clusters.
 const PROPOSE_MAX: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ impl Proposals {
             if is_under_way {
                 continue;
             }
-            let mut bytes = coded::bytes_of(&ProposalId { asker: self.asker, number });
+            let mut bytes = binary::bytes_of(&ProposalId { asker: self.asker, number });
             waiting.command.put(&mut bytes);
             if !send(bytes) {
                 return;

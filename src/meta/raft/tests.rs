@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use tidemark_engine::disk::sim::{SimDisk, Stopped};
 use tidemark_engine::model::{DatabaseId, TimeRange};
+use tidemark_runtime::sim::Simulation;
 
 use super::*;
-use crate::meta::{DeleteTarget, NodeInfo};
-use crate::runtime::sim::Simulation;
+use crate::{DeleteTarget, NodeInfo};
 
 /// How long the sender of a lost message waits.
 const LOST: Duration = Duration::from_millis(800);

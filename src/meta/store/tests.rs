@@ -4,12 +4,12 @@ use std::rc::Rc;
 
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_runtime::Runtime;
+use tidemark_runtime::sim::Simulation;
 
 use super::*;
-use crate::meta::codec::tests::commands;
-use crate::meta::{Command, MetaError, MetaStore, NoLink};
-use crate::runtime::Runtime;
-use crate::runtime::sim::Simulation;
+use crate::codec::tests::commands;
+use crate::{Command, MetaError, MetaStore, NoLink};
 
 fn create(name: &str) -> Command {
     Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true }

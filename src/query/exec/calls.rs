@@ -7,20 +7,19 @@ use std::pin::Pin;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
+use tidemark_influxql::ast::Fill;
 
-use crate::influxql::ast::Fill;
-use crate::query::control::Control;
-use crate::query::error::Result;
-use crate::query::functions::fill::{self, Filler};
-use crate::query::functions::holt_winters::{HoltWinters, forecast};
-use crate::query::functions::reduce::{Reduce, Reducer, spread};
-use crate::query::functions::transform::Transformer;
-use crate::query::functions::{Points, float_at};
-use crate::query::plan::partials::Partials;
-use crate::query::plan::{CallInput, CallNode, CallPlan, Plan};
-use crate::query::rows;
-use crate::query::window::MIN_TIME;
-use crate::query::window::Windows;
+use crate::control::Control;
+use crate::error::Result;
+use crate::functions::fill::{self, Filler};
+use crate::functions::holt_winters::{HoltWinters, forecast};
+use crate::functions::reduce::{Reduce, Reducer, spread};
+use crate::functions::transform::Transformer;
+use crate::functions::{Points, float_at};
+use crate::plan::partials::Partials;
+use crate::plan::{CallInput, CallNode, CallPlan, Plan};
+use crate::rows;
+use crate::window::{MIN_TIME, Windows};
 
 /// The state of one call for one series.
 pub struct CallState<'a> {

@@ -7,16 +7,16 @@ use std::cmp::Ordering;
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
-use tidemark_engine::pace::Pace;
 use tidemark_engine::scan::gather::{RowAt, gather};
 use tidemark_engine::scan::partial::merge_partials;
 use tidemark_engine::scan::request::{PartialColumn, PartialKind, ScanChunk, ScanGroup};
+use tidemark_engine::task::yield_budget::Pace;
 
 use super::series_limit::TagSets;
-use super::ties::{Step, TieOrder, Ties};
-use crate::query::error::Result;
-use crate::query::rows;
-use crate::query::source::ChunkStream;
+use super::tie_order::{Step, TieOrder, Ties};
+use crate::error::Result;
+use crate::rows;
+use crate::source::ChunkStream;
 
 /// Merges the per-core streams of one scan.
 pub struct MergedScan<S> {

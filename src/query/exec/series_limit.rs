@@ -7,20 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::{TagNames, TimeRange};
-use tidemark_engine::pace::Pace;
-use tidemark_engine::scan::first::tag_set_place;
+use tidemark_engine::model::{TagFilter, TagNames, TimeRange};
 use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, ScanRequest, SeriesOrder};
+use tidemark_engine::scan::top_series::tag_set_place;
+use tidemark_engine::task::yield_budget::Pace;
 
-use crate::query::control::Limits;
-use crate::query::error::{QueryError, Result};
-use crate::query::functions::reduce::Reduce;
-use crate::query::plan::rewrite::time_range;
-use crate::query::plan::{CallInput, CallNode, MeasurementScan, Plan};
-use crate::query::rows::{RowBatch, SeriesId};
-use crate::query::source::DataSource;
-use crate::query::source::catalogs::merge_catalogs;
+use crate::control::Limits;
+use crate::error::{QueryError, Result};
+use crate::functions::reduce::Reduce;
+use crate::plan::rewrite::time_range;
+use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
+use crate::rows::{RowBatch, SeriesId};
+use crate::source::DataSource;
+use crate::source::merge_schema::merge_catalogs;
 
 /// Maximum number of tag sets that are pushed down as a filter. The cores compare every series with each of
 /// them.
@@ -212,8 +211,7 @@ impl RowCap {
         }
         if kept.len() < batch.times.len() {
             batch.times = kept.iter().map(|row| batch.times[*row]).collect();
-            batch.columns =
-                batch.columns.iter().map(|column| crate::query::rows::take(column, &kept)).collect();
+            batch.columns = batch.columns.iter().map(|column| crate::rows::take(column, &kept)).collect();
         }
     }
 }

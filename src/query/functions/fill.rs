@@ -3,12 +3,12 @@
 //! A series with at least one point in the time range gets a row for every window.
 
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_influxql::ast::Fill;
 
-use crate::influxql::ast::Fill;
-use crate::query::control::Control;
-use crate::query::error::{QueryError, Result};
-use crate::query::functions::Points;
-use crate::query::window::{MAX_TIME, MIN_TIME, Windows};
+use crate::control::Control;
+use crate::error::{QueryError, Result};
+use crate::functions::Points;
+use crate::window::{MAX_TIME, MIN_TIME, Windows};
 
 /// Converts a numeric fill to the column's type. Returns `None` for other fills, strings and booleans.
 pub fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {

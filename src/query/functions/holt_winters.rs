@@ -8,8 +8,8 @@
 //!
 //! Fitting many points is slow, so it periodically yields and checks for cancellation.
 
-use crate::query::control::Control;
-use crate::query::error::{QueryError, Result};
+use crate::control::Control;
+use crate::error::{QueryError, Result};
 
 /// The arguments of a `holt_winters` call.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -304,7 +304,7 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
-    use crate::query::Limits;
+    use crate::Limits;
 
     /// Recorded from influxd 1.6.7.
     #[test]

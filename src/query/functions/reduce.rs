@@ -11,8 +11,8 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use super::Points;
 use super::order::ordered;
-use crate::query::rows;
-use crate::query::window::Windows;
+use crate::rows;
+use crate::window::Windows;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reduce {
@@ -174,7 +174,7 @@ impl Reducer {
     /// Closes the current window and appends its results to `out`.
     fn close(&mut self) {
         let Some((start, _)) = self.window.take() else { return };
-        let start = if start <= crate::query::window::MIN_TIME { 0 } else { start };
+        let start = if start <= crate::window::MIN_TIME { 0 } else { start };
         let fold = std::mem::take(&mut self.fold);
         let input = self.values.field_type();
         match self.function {

@@ -4,8 +4,7 @@ use tidemark_engine::model::{Column, FieldType, Value};
 
 use super::technical::Technical;
 use super::{Points, float_at};
-use crate::query::window::MIN_TIME;
-use crate::query::window::Windows;
+use crate::window::{MIN_TIME, Windows};
 
 #[derive(Debug, Clone)]
 pub enum Transform {

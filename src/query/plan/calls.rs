@@ -1,18 +1,18 @@
 //! Plans function calls: the function to run, its windows and its input.
 
 use tidemark_engine::model::FieldType;
+use tidemark_influxql::ast::{Call, Expr, Fill};
 
 use super::Planner;
 use super::inputs::Inputs;
 use super::rewrite::ResolvedSource;
 use super::types::{Type, type_of};
-use crate::influxql::ast::{Call, Expr, Fill};
-use crate::query::error::{QueryError, Result};
-use crate::query::functions::holt_winters::HoltWinters;
-use crate::query::functions::reduce::Reduce;
-use crate::query::functions::technical::{Technical, Warmup};
-use crate::query::functions::transform::Transform;
-use crate::query::window::{MAX_TIME, MIN_TIME, Windows};
+use crate::error::{QueryError, Result};
+use crate::functions::holt_winters::HoltWinters;
+use crate::functions::reduce::Reduce;
+use crate::functions::technical::{Technical, Warmup};
+use crate::functions::transform::Transform;
+use crate::window::{MAX_TIME, MIN_TIME, Windows};
 
 /// One call of the select list.
 #[derive(Debug)]

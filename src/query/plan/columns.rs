@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::influxql::ast::{Expr, Field, SelectStatement};
+use tidemark_influxql::ast::{Expr, Field, SelectStatement};
 
 /// Formats an expression for error messages.
 pub fn text(expr: &Expr) -> String {

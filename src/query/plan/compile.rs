@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
+use tidemark_influxql::ast::{BinaryOp, Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
+use tidemark_influxql::time_zone::Zone;
+
 use super::columns::text;
 use super::condition::{self, Bounds, Clock, go_type, reduce};
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
-use crate::influxql::ast::{BinaryOp, Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
-use crate::query::error::{QueryError, Result};
-use crate::query::window::{Interval, MAX_TIME, MIN_TIME};
-use crate::time_zone::Zone;
+use crate::error::{QueryError, Result};
+use crate::window::{Interval, MAX_TIME, MIN_TIME};
 
 /// A SELECT that has passed the semantic checks.
 #[derive(Debug, Clone)]
@@ -60,7 +61,7 @@ struct Compiler {
     end: i64,
     interval: Option<Interval>,
     inherited_interval: bool,
-    dimensions: Vec<crate::influxql::ast::Dimension>,
+    dimensions: Vec<tidemark_influxql::ast::Dimension>,
     fill: Fill,
     ascending: bool,
     limit: u64,
@@ -610,7 +611,7 @@ fn technical(name: &str, args: &[Expr], hold_min: i64, warmups: &[&str]) -> Resu
 fn dimensions(
     statement: &SelectStatement,
     clock: Clock,
-) -> Result<(Vec<crate::influxql::ast::Dimension>, Option<Interval>)> {
+) -> Result<(Vec<tidemark_influxql::ast::Dimension>, Option<Interval>)> {
     let mut interval = None;
     let mut dimensions = Vec::with_capacity(statement.dimensions.len());
     for dimension in &statement.dimensions {
@@ -643,7 +644,7 @@ fn dimensions(
             }
             _ => return fail("only time and tag dimensions allowed"),
         }
-        dimensions.push(crate::influxql::ast::Dimension { expr });
+        dimensions.push(tidemark_influxql::ast::Dimension { expr });
     }
     Ok((dimensions, interval))
 }

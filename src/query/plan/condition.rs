@@ -2,12 +2,13 @@
 //!
 //! Time comparisons are always intersected, even when they are joined by OR.
 
+use tidemark_influxql::ast::{BinaryOp, Call, Expr};
+use tidemark_influxql::time_zone::Zone;
+
 use super::columns::text;
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
-use crate::influxql::ast::{BinaryOp, Call, Expr};
-use crate::query::error::{QueryError, Result};
-use crate::time_zone::Zone;
+use crate::error::{QueryError, Result};
 
 /// The inclusive time bounds of a condition. `None` means unbounded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -325,8 +326,9 @@ fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<O
 
 #[cfg(test)]
 mod tests {
+    use tidemark_influxql::parse_expr;
+
     use super::*;
-    use crate::influxql::parse_expr;
 
     #[test]
     fn a_condition_of_comparisons_with_literals_alone_is_known_to_stay_as_it_is() {

@@ -3,11 +3,11 @@
 use tidemark_engine::model::{Column, ColumnData, Value};
 use tidemark_engine::scan::filter::{Division, Program, SeriesProgram};
 use tidemark_engine::scan::request::{BinaryOp as ScanOp, Expr as ScanExpr};
+use tidemark_influxql::ast::{BinaryOp, Expr, VarRef};
 
-use crate::influxql::ast::{BinaryOp, Expr, VarRef};
-use crate::query::error::{QueryError, Result};
+use crate::error::{QueryError, Result};
 
-/// An expression over the columns of a [`crate::query::rows::RowBatch`], compiled once.
+/// An expression over the columns of a [`crate::rows::RowBatch`], compiled once.
 #[derive(Debug, Clone)]
 pub struct ColumnExpr {
     program: SeriesProgram,

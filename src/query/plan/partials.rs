@@ -5,9 +5,9 @@ use tidemark_engine::scan::request::{PartialCall, PartialKind};
 
 use super::inputs::Input;
 use super::types::Type;
-use crate::query::functions::reduce::Reduce;
-use crate::query::plan::{CallInput, CallNode, CallPlan, PlannedSource};
-use crate::query::window::Windows;
+use crate::functions::reduce::Reduce;
+use crate::plan::{CallInput, CallNode, CallPlan, PlannedSource};
+use crate::window::Windows;
 
 /// The distinct partial aggregates that the cores compute.
 #[derive(Debug, Default)]

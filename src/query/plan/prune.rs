@@ -8,9 +8,9 @@ use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
 
 use super::rewrite::{Resolved, ResolvedSource, time_range};
 use super::where_clause::{split_condition, typed};
-use crate::query::control::Control;
-use crate::query::error::Result;
-use crate::query::source::DataSource;
+use crate::control::Control;
+use crate::error::Result;
+use crate::source::DataSource;
 
 /// Removes the measurements without a selected series from a query and its subqueries.
 pub async fn prune_sources<D: DataSource>(

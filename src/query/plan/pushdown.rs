@@ -8,10 +8,11 @@
 //!   the window limit, the subquery produces a [`Prefix`] of each series instead. The query then fails only
 //!   if it needs more rows.
 
+use tidemark_influxql::ast::Fill;
+
 use super::{CallInput, CallNode, Plan, PlannedSource};
-use crate::influxql::ast::Fill;
-use crate::query::functions::reduce::Reduce;
-use crate::query::window::{MAX_TIME, MIN_TIME};
+use crate::functions::reduce::Reduce;
+use crate::window::{MAX_TIME, MIN_TIME};
 
 /// The rows in a prefix beyond OFFSET + LIMIT. This covers a day of one-second windows and takes milliseconds
 /// to produce.

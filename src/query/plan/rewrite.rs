@@ -6,21 +6,20 @@ use std::future::Future;
 use std::pin::Pin;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::TimeRange;
-use tidemark_engine::pace::Pace;
+use tidemark_engine::model::{TagFilter, TimeRange};
 use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema};
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind};
+use tidemark_influxql::regex::Pattern;
 
 use super::columns::{field_name, text};
 use super::compile::{Compiled, CompiledSource};
 use super::types::{Type, data_type, is_math_function, type_of};
-use crate::influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind};
-use crate::influxql::regex::Pattern;
-use crate::query::control::Limits;
-use crate::query::error::{QueryError, Result};
-use crate::query::source::catalogs::{merge_catalogs, merge_schemas};
-use crate::query::source::{DataSource, Place};
-use crate::query::tag_filter::matching;
+use crate::control::Limits;
+use crate::error::{QueryError, Result};
+use crate::source::merge_schema::{merge_catalogs, merge_schemas};
+use crate::source::{DataSource, Place};
+use crate::tag_filter::matching;
 
 /// Approximate costs in nanoseconds of looking up a source, handling one schema name, and expanding one call.
 const SOURCE_NS: u64 = 1_000;
@@ -60,7 +59,7 @@ pub fn time_range(start: i64, end: i64) -> TimeRange {
 }
 
 /// Returns the retention policy of a measurement in a
-/// [`ResolvedStatement`](crate::influxql::ResolvedStatement).
+/// [`ResolvedStatement`](tidemark_influxql::ResolvedStatement).
 pub fn place_of<D: DataSource>(source: &D, measurement: &Measurement) -> Result<Place> {
     let database = measurement.database.as_deref().ok_or_else(QueryError::database_required)?;
     source.place(database, measurement.retention_policy.as_deref().unwrap_or_default())
@@ -276,7 +275,7 @@ pub async fn schemas<D: DataSource>(
 /// Returns the type of a reference across all `sources`.
 pub fn type_in(sources: &[ResolvedSource], var: &VarRef) -> Type {
     if let Some(explicit) = var.data_type
-        && explicit != crate::influxql::ast::DataType::AnyField
+        && explicit != tidemark_influxql::ast::DataType::AnyField
     {
         return explicit.into();
     }

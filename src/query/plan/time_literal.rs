@@ -5,10 +5,10 @@
 //! two digits.
 
 use chrono::{NaiveDate, NaiveDateTime, TimeDelta};
+use tidemark_influxql::time_zone::Zone;
 
-use crate::query::error::{QueryError, Result};
-use crate::query::window::{MAX_TIME, MIN_TIME};
-use crate::time_zone::Zone;
+use crate::error::{QueryError, Result};
+use crate::window::{MAX_TIME, MIN_TIME};
 
 /// Returns whether a string starts with a date in the form `YYYY-MM-DD`.
 pub fn is_time_literal(text: &str) -> bool {

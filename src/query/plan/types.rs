@@ -1,9 +1,9 @@
 //! Type inference and type checking for expressions.
 
 use tidemark_engine::model::FieldType;
+use tidemark_influxql::ast::{Binary, BinaryOp, Call, DataType, Expr};
 
-use crate::influxql::ast::{Binary, BinaryOp, Call, DataType, Expr};
-use crate::query::error::{QueryError, Result};
+use crate::error::{QueryError, Result};
 
 /// The type of an expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -143,7 +143,7 @@ pub fn is_selector(name: &str) -> bool {
 
 /// Returns the type of an expression, or an error if its operands are incompatible. `resolve` returns the
 /// type of a reference.
-pub fn type_of(expr: &Expr, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Type) -> Result<Type> {
+pub fn type_of(expr: &Expr, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type) -> Result<Type> {
     Ok(match expr {
         Expr::VarRef(var) => resolve(var),
         Expr::Call(call) => return call_type(call, resolve),
@@ -154,12 +154,12 @@ pub fn type_of(expr: &Expr, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> T
         Expr::Unsigned(_) => Type::Unsigned,
         Expr::String(_) => Type::String,
         Expr::Boolean(_) => Type::Boolean,
-        Expr::Distinct(name) => resolve(&crate::influxql::ast::VarRef::new(name.as_str())),
+        Expr::Distinct(name) => resolve(&tidemark_influxql::ast::VarRef::new(name.as_str())),
         _ => Type::Unknown,
     })
 }
 
-fn call_type(call: &Call, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Type) -> Result<Type> {
+fn call_type(call: &Call, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type) -> Result<Type> {
     let mut types = Vec::with_capacity(call.args.len());
     for argument in &call.args {
         types.push(type_of(argument, resolve)?);
@@ -207,7 +207,7 @@ fn is_number_literal(expr: &Expr) -> bool {
     matches!(expr.unparenthesized(), Expr::Integer(_) | Expr::Unsigned(_))
 }
 
-fn binary_type(binary: &Binary, resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Type) -> Result<Type> {
+fn binary_type(binary: &Binary, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type) -> Result<Type> {
     let left = type_of(&binary.left, resolve)?;
     let right = type_of(&binary.right, resolve)?;
     let op = binary.op;
@@ -263,7 +263,7 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&crate::influxql::ast::VarRef) 
 /// Builds a type error that shows the expression with its references annotated by type.
 fn type_error(
     binary: &Binary,
-    resolve: &dyn Fn(&crate::influxql::ast::VarRef) -> Type,
+    resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type,
     text: &str,
 ) -> QueryError {
     let mut shown = Expr::binary(binary.op, binary.left.clone(), binary.right.clone());

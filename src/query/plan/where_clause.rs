@@ -2,16 +2,15 @@
 
 use std::borrow::Cow;
 
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::Value;
+use tidemark_engine::model::{TagFilter, Value};
 use tidemark_engine::scan::request::Expr as ScanExpr;
+use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef};
 
 use super::eval::{scan_expr, scan_op};
 use super::rewrite::{MeasurementAt, ResolvedSource, type_in};
 use super::types::{Type, data_type};
-use crate::influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef};
-use crate::query::error::Result;
-use crate::query::tag_filter::matching;
+use crate::error::Result;
+use crate::tag_filter::matching;
 
 /// Annotates each name that is a field in any source with its type, so that all sources treat it as a field.
 pub fn typed<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
@@ -192,10 +191,10 @@ pub fn tag_filter(condition: &Expr, at: &MeasurementAt) -> Option<TagFilter> {
 mod tests {
     use tidemark_engine::model::FieldType;
     use tidemark_engine::scan::request::MeasurementSchema;
+    use tidemark_influxql::parse_expr;
 
     use super::*;
-    use crate::influxql::parse_expr;
-    use crate::query::source::Place;
+    use crate::source::Place;
 
     fn measurement() -> MeasurementAt {
         let schema = MeasurementSchema {

@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{TimeRange, series_key};
-use tidemark_engine::pace::sorted::{let_go, union};
+use tidemark_engine::task::sort::{let_go, union};
+use tidemark_influxql::ast::{CardinalityOf, Dimension, Expr, ShowCardinality};
 
-use super::catalog::{self, Condition, Names};
+use super::schema::{self, Condition, Names};
 use super::tags::keys_matching;
 use super::{ROW_NS, Request};
-use crate::influxql::ast::{CardinalityOf, Dimension, Expr, ShowCardinality};
-use crate::query::error::{QueryError, Result};
-use crate::query::result::{Cell, Cut, ResultSink, Series};
-use crate::query::source::DataSource;
-use crate::query::tag_filter::refuse_compared_names;
+use crate::error::{QueryError, Result};
+use crate::result::{Cell, Cut, ResultSink, Series};
+use crate::source::DataSource;
+use crate::tag_filter::refuse_compared_names;
 
 pub async fn cardinality(
     statement: &ShowCardinality,
@@ -77,16 +77,16 @@ async fn estimate(
     let mut beyond_memory = 0;
     for place in places {
         if statement.of == CardinalityOf::Measurement {
-            let names = catalog::measurements(source, &place, &Names::all(), request).await?;
+            let names = schema::measurements(source, &place, &Names::all(), request).await?;
             found = union(found, names, request.pace).await;
             continue;
         }
-        match catalog::series(source, &place, &Names::all(), &Condition::default(), 0, request).await {
+        match schema::series(source, &place, &Names::all(), &Condition::default(), 0, request).await {
             Ok(keys) => {
                 found = union(found, keys, request.pace).await;
             }
             Err(QueryError::Memory { .. }) => {
-                beyond_memory += catalog::cost(source, &place, request).await?.series;
+                beyond_memory += schema::cost(source, &place, request).await?.series;
             }
             Err(error) => return Err(error),
         }
@@ -115,13 +115,13 @@ async fn count(
         };
         let needs_schema = statement.of == CardinalityOf::FieldKey || !statement.dimensions.is_empty();
         let schemas = match needs_schema {
-            true => catalog::schema(source, &place, &names, TimeRange::ALL, request).await?,
+            true => schema::schema(source, &place, &names, TimeRange::ALL, request).await?,
             false => Vec::new(),
         };
         let all_tags: BTreeSet<&[u8]> =
             schemas.iter().flat_map(|schema| &schema.tag_keys).map(Vec::as_slice).collect();
         let grouping = dimensions(&statement.dimensions, &all_tags)?;
-        for key in catalog::series(source, &place, &names, &condition, 0, request).await? {
+        for key in schema::series(source, &place, &names, &condition, 0, request).await? {
             let measurement = series_key::measurement(&key).into_owned();
             let tags = grouping
                 .iter()

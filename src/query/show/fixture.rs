@@ -3,19 +3,15 @@
 use std::cell::RefCell;
 
 use tidemark_engine::Result as EngineResult;
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::{FieldType, TimeRange, series_key};
+use tidemark_engine::model::{FieldType, TagFilter, TimeRange, series_key};
 use tidemark_engine::scan::request::{
     CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanChunk, ScanCost, ScanRequest,
 };
+use tidemark_meta::{Command, Data};
 
-use crate::meta::Data;
-use crate::meta::{self, Command};
-use crate::query::error::{QueryError, Result};
-use crate::query::result::Cell;
-use crate::query::result::Collected;
-use crate::query::source::DataSource;
-use crate::query::source::{ChunkStream, Place};
+use crate::error::{QueryError, Result};
+use crate::result::{Cell, Collected};
+use crate::source::{ChunkStream, DataSource, Place};
 
 /// A data source with one database, `db0`. Each series has its fields and one timestamp.
 pub struct Catalog {
@@ -56,7 +52,7 @@ impl Catalog {
         use FieldType::*;
         let mut meta = Data::default();
         let create = |name: &str| Command::CreateDatabase { name: name.into(), spec: None, autocreate: true };
-        meta::apply::apply(&mut meta, &create("db0")).expect("created");
+        tidemark_meta::apply::apply(&mut meta, &create("db0")).expect("created");
         let series = vec![
             ("cpu,host=server01", vec![("value", Float)], 1),
             ("cpu,host=server01,region=uswest", vec![("value", Float), ("s", String)], 2),

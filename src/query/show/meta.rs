@@ -1,13 +1,13 @@
 //! SHOW statements that read the cluster metadata, node status or running queries.
 
 use tidemark_engine::model::NodeId;
+use tidemark_influxql::display::rfc3339;
+use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
+use tidemark_meta::{Data, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
-use crate::influxql::display::rfc3339;
-use crate::influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
-use crate::meta::{Data, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
-use crate::query::Reject;
-use crate::query::error::{QueryError, Result};
-use crate::query::result::{Cell, ResultSink, Series};
+use crate::Reject;
+use crate::error::{QueryError, Result};
+use crate::result::{Cell, ResultSink, Series};
 
 /// A running query as SHOW QUERIES lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub async fn retention_policies(meta: &Data, database: &str, sink: &mut impl Res
     let Some(database) = meta.database(database) else {
         return Err(QueryError::statement(format!("database not found: {database}")));
     };
-    let row = |policy: &std::sync::Arc<crate::meta::RetentionPolicyInfo>| {
+    let row = |policy: &std::sync::Arc<tidemark_meta::RetentionPolicyInfo>| {
         vec![
             Cell::text(policy.name.as_str()),
             Cell::text(format_duration_go(policy.duration)),
@@ -110,8 +110,8 @@ pub async fn subscriptions(meta: &Data, sink: &mut impl ResultSink) -> Result<()
                     Cell::text(policy.name.as_str()),
                     Cell::text(subscription.name.as_str()),
                     Cell::text(match subscription.mode {
-                        crate::meta::SubscriptionMode::All => "ALL",
-                        crate::meta::SubscriptionMode::Any => "ANY",
+                        tidemark_meta::SubscriptionMode::All => "ALL",
+                        tidemark_meta::SubscriptionMode::Any => "ANY",
                     }),
                     Cell::List(destinations),
                 ]);

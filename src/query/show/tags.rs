@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tidemark_engine::model::{TimeRange, series_key};
+use tidemark_influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, TagKeyMatch};
+use tidemark_influxql::regex::Pattern;
 
-use super::catalog::{self, Condition, Names};
+use super::schema::{self, Condition, Names};
 use super::{Page, ROW_NS, Request, send};
-use crate::influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, TagKeyMatch};
-use crate::influxql::regex::Pattern;
-use crate::query::error::{QueryError, Result};
-use crate::query::result::{Cell, Cut, ResultSink};
-use crate::query::source::DataSource;
+use crate::error::{QueryError, Result};
+use crate::result::{Cell, Cut, ResultSink};
+use crate::source::DataSource;
 
 pub async fn tag_keys(
     statement: &ShowTagKeys,
@@ -27,11 +27,11 @@ pub async fn tag_keys(
     let mut keys: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>> = BTreeMap::new();
     for place in places {
         if condition.expr.is_none() {
-            for schema in catalog::schema(source, &place, &names, condition.time(), request).await? {
+            for schema in schema::schema(source, &place, &names, condition.time(), request).await? {
                 keys.entry(schema.measurement).or_default().extend(schema.tag_keys);
             }
         } else {
-            for key in catalog::series(source, &place, &names, &condition, 0, request).await? {
+            for key in schema::series(source, &place, &names, &condition, 0, request).await? {
                 let of_measurement = keys.entry(series_key::measurement(&key).into_owned()).or_default();
                 of_measurement.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()));
                 request.pace.spent(ROW_NS).await;
@@ -68,7 +68,7 @@ pub async fn tag_values(
             continue;
         }
         let found =
-            catalog::tag_values_where(source, &place, &names, &keys, &condition, count_max, request).await?;
+            schema::tag_values_where(source, &place, &names, &keys, &condition, count_max, request).await?;
         for (measurement, key, value) in found {
             if match &of_value {
                 Some(expr) => value_holds(expr, &patterns, &value),
@@ -90,7 +90,7 @@ pub async fn tag_values(
 pub(super) async fn keys_matching(
     wanted: &TagKeyMatch,
     source: &impl DataSource,
-    place: &crate::query::Place,
+    place: &crate::Place,
     names: &Names,
     request: &Request<'_>,
 ) -> Result<Vec<Vec<u8>>> {
@@ -113,7 +113,7 @@ pub(super) async fn keys_matching(
             &|tag| !pattern.is_match(tag)
         }
     };
-    let schemas = catalog::schema(source, place, names, TimeRange::ALL, request).await?;
+    let schemas = schema::schema(source, place, names, TimeRange::ALL, request).await?;
     let keys: BTreeSet<Vec<u8>> = schemas.into_iter().flat_map(|schema| schema.tag_keys).collect();
     Ok(keys.into_iter().filter(|key| matches(key)).collect())
 }

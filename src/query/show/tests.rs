@@ -1,22 +1,13 @@
 //! Tests SHOW against an in-memory schema. The expected results were recorded from influxd 1.6.7.
 
-use std::cell::RefCell;
-
 use futures_lite::future::{block_on, poll_once};
-use tidemark_engine::Result as EngineResult;
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::{FieldType, TimeRange, series_key};
-use tidemark_engine::scan::request::{
-    CatalogKind, CatalogReply, CatalogRequest, MeasurementSchema, ScanChunk, ScanCost, ScanRequest,
-};
+use tidemark_engine::model::FieldType;
+use tidemark_influxql::ast::Statement;
+use tidemark_influxql::parse_statement;
 
 use super::fixture::{Catalog, print};
 use super::*;
-use crate::influxql::ast::Statement;
-use crate::influxql::parse_statement;
-use crate::meta::{self, Command};
-use crate::query::result::Collected;
-use crate::query::source::{ChunkStream, Place};
+use crate::result::Collected;
 
 fn ask(text: &str, on: &str) -> std::string::String {
     let catalog = Catalog::recorded();
@@ -25,7 +16,7 @@ fn ask(text: &str, on: &str) -> std::string::String {
     let meta = catalog.meta.borrow().clone();
     let mut sink = Collected::default();
     let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let resolved = crate::influxql::ResolvedStatement::new(statement, on, "");
+    let resolved = tidemark_influxql::ResolvedStatement::new(statement, on, "");
     let request =
         Request { database: resolved.database(), retention_policy: "", now, budget_bytes, pace: &pace };
     let result = block_on(async {

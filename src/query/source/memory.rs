@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use tidemark_engine::Result as EngineResult;
-use tidemark_engine::model::TagFilter;
-use tidemark_engine::model::{Column, FieldType, TimeRange, Value, series_key};
+use tidemark_engine::model::{Column, FieldType, TagFilter, TimeRange, Value, series_key};
 use tidemark_engine::scan::filter::{Division, Program, Verdict};
 use tidemark_engine::scan::partial::PartialTable;
 use tidemark_engine::scan::request::{
@@ -16,7 +15,7 @@ use tidemark_engine::scan::request::{
 };
 
 use super::{ChunkStream, DataSource, Place};
-use crate::query::error::{QueryError, Result};
+use crate::error::{QueryError, Result};
 
 type Fields = BTreeMap<Vec<u8>, Value>;
 

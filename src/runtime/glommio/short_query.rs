@@ -13,7 +13,7 @@ use glommio::TaskQueueHandle;
 
 use super::spawn_into;
 use super::ticker::{Ticked, Ticker, ticked};
-use crate::runtime::LocalFuture;
+use crate::LocalFuture;
 
 /// A query that has run for this long on a core is demoted behind shorter ones. Under ingest load the rest of
 /// it then takes seven times as long, so interactive queries must finish within this time even on a slow

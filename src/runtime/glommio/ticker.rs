@@ -11,9 +11,9 @@ use glommio::TaskQueueHandle;
 use tidemark_engine::disk::uring::is_writing;
 
 use super::alarm::Alarm;
-use super::beats::Beats;
+use super::heartbeat::Beats;
 use super::spawn_into;
-use crate::runtime::LocalFuture;
+use crate::LocalFuture;
 
 /// The timer interval while queries run, and how long the timer continues afterward, because queries may be
 /// waiting for other cores. The interval stays constant while there is other work, and grows otherwise.

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::coded::{bytes_of, whole};
-use tidemark_engine::together::together;
+use tidemark_engine::model::binary::{bytes_of, whole};
+use tidemark_engine::task::join::together;
+use tidemark_runtime::{Priority, Runtime};
 
 use crate::cluster::{Call, NodeState, Nodes};
 use crate::cores::{LateMark, LateWatch};
-use crate::runtime::{Priority, Runtime};
-use crate::statement::running::Question;
+use crate::statement::cluster_queries::Question;
 
 /// How long a round waits for a node. A later response is used by a later round.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(1);

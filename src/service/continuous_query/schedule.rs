@@ -11,15 +11,13 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::TimeRange;
-
-use crate::influxql::ast::{BinaryOp, Expr, MeasurementName, SelectStatement, Source, Statement};
-use crate::influxql::parse_statement;
-use crate::meta::ContinuousQueryInfo;
-use crate::query::plan::compile::compile;
-use crate::query::plan::condition::{self, Clock};
-use crate::query::window::{Interval, Windows};
-use crate::query::window::{MAX_TIME, MIN_TIME};
-use crate::time_zone::Zone;
+use tidemark_influxql::ast::{BinaryOp, Expr, MeasurementName, SelectStatement, Source, Statement};
+use tidemark_influxql::parse_statement;
+use tidemark_influxql::time_zone::Zone;
+use tidemark_meta::ContinuousQueryInfo;
+use tidemark_query::plan::compile::compile;
+use tidemark_query::plan::condition::{self, Clock};
+use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 /// Every time zone differs from UTC by a multiple of 15 minutes.
 const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;

@@ -11,13 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Method, Request, header};
 use http_body_util::Full;
+use tidemark_influxql::redact_url;
 use tidemark_net::http1::client::Client;
 use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::uring::{UdpSocket, bind_udp};
 use tidemark_net::socket::{Connector, Stream};
-
-use crate::influxql::redact_url;
-use crate::runtime::Runtime;
+use tidemark_runtime::Runtime;
 
 /// A datagram size that avoids fragmentation on any network. A longer line is sent in its own datagram.
 const DATAGRAM_BYTES: usize = 512;

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 
 use super::{Formatter, Tabwriter, visible};
-use crate::shell::answer::{Answer, Series, StatementResult, plain};
+use crate::response::{Answer, Series, StatementResult, plain};
 
 pub struct Column {
     is_terminal: bool,
@@ -86,8 +86,8 @@ fn head(series: &Series, is_later: bool, text: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use crate::shell::format::Format;
-    use crate::shell::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::Format;
+    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
 
     #[test]
     fn series_have_heads_and_a_later_chunk_goes_on() {

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 
 use super::Formatter;
-use crate::shell::answer::{Answer, Series, StatementResult, plain};
+use crate::response::{Answer, Series, StatementResult, plain};
 
 #[derive(Default)]
 pub struct Csv {
@@ -77,8 +77,8 @@ fn needs_quotes(field: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::shell::format::Format;
-    use crate::shell::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::Format;
+    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
 
     #[test]
     fn fields_are_quoted_where_they_must_be() {

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use serde_json::Value;
 
 use super::Formatter;
-use crate::shell::answer::{Answer, Series, StatementResult};
+use crate::response::{Answer, Series, StatementResult};
 
 pub struct Json {
     pretty: bool,
@@ -194,8 +194,8 @@ pub fn string(text: &str, out: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use crate::shell::format::tests::{CHUNKS, plain_surroundings, shown};
-    use crate::shell::format::{Format, Surroundings};
+    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::{Format, Surroundings};
 
     #[test]
     fn one_document_as_go_writes_it() {

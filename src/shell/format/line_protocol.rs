@@ -6,10 +6,10 @@ use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
 
 use serde_json::Value;
+use tidemark_line_protocol::format::{put_field_key, put_measurement, put_string, put_tag};
 
 use super::Formatter;
-use crate::line_protocol::format::{put_field_key, put_measurement, put_string, put_tag};
-use crate::shell::answer::{Answer, Series};
+use crate::response::{Answer, Series};
 
 /// The tag keys and integer fields of a measurement.
 #[derive(Debug, Clone, Default)]
@@ -114,8 +114,8 @@ impl Formatter for LineProtocol {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shell::format::tests::{plain_surroundings, shown};
-    use crate::shell::format::{Format, Surroundings};
+    use crate::format::tests::{plain_surroundings, shown};
+    use crate::format::{Format, Surroundings};
 
     #[test]
     fn tags_and_integers_are_known_by_the_schema() {

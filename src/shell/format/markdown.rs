@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use super::escape::visible;
 use super::{Formatter, messages, widened, widened_row};
-use crate::shell::answer::Answer;
+use crate::response::Answer;
 
 #[derive(Default)]
 pub struct Markdown {
@@ -55,8 +55,8 @@ fn escaped(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::shell::format::Format;
-    use crate::shell::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::Format;
+    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
 
     #[test]
     fn series_of_a_measurement_share_a_table() {

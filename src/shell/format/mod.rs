@@ -18,7 +18,7 @@ mod vertical;
 
 use std::io::{self, Write};
 
-use super::answer::{Answer, Series, plain};
+use super::response::{Answer, Series, plain};
 
 pub use escape::visible;
 pub use json::string as json_string;

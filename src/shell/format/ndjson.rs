@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 
 use super::{Formatter, json_string};
-use crate::shell::answer::Answer;
+use crate::response::Answer;
 
 pub struct Ndjson;
 
@@ -55,8 +55,8 @@ impl Formatter for Ndjson {
 
 #[cfg(test)]
 mod tests {
-    use crate::shell::format::Format;
-    use crate::shell::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::Format;
+    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
 
     #[test]
     fn every_row_is_an_object() {

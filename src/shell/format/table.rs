@@ -11,7 +11,7 @@ use unicode_width::UnicodeWidthStr;
 use super::escape::visible;
 use super::vertical::Vertical;
 use super::{Formatter, messages, widened, widened_row};
-use crate::shell::answer::{Answer, Series};
+use crate::response::{Answer, Series};
 
 /// Tables up to this width never switch to the vertical layout.
 const WIDTH_MIN: usize = 20;
@@ -175,8 +175,8 @@ fn is_number(cell: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::shell::format::tests::{CHUNKS, plain_surroundings, shown};
-    use crate::shell::format::{Format, Surroundings};
+    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::{Format, Surroundings};
 
     #[test]
     fn numbers_stand_to_the_right_and_tags_are_columns() {

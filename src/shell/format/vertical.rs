@@ -6,7 +6,7 @@ use unicode_width::UnicodeWidthStr;
 
 use super::escape::visible;
 use super::{Formatter, messages, widened, widened_row};
-use crate::shell::answer::{Answer, Series};
+use crate::response::{Answer, Series};
 
 #[derive(Default)]
 pub struct Vertical {
@@ -60,8 +60,8 @@ impl Vertical {
 
 #[cfg(test)]
 mod tests {
-    use crate::shell::format::Format;
-    use crate::shell::format::tests::{CHUNKS, plain_surroundings, shown};
+    use crate::format::Format;
+    use crate::format::tests::{CHUNKS, plain_surroundings, shown};
 
     #[test]
     fn a_line_per_value() {

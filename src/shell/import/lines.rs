@@ -6,12 +6,13 @@
 
 use std::io;
 
-use super::source::Source;
-use crate::influxql::{Parameters, parse_query};
-use crate::line_protocol::{
+use tidemark_influxql::{Parameters, parse_query};
+use tidemark_line_protocol::{
     BYTE_ORDER_MARK, Flow, LineEnd, Options, Parser, Point, Precision, Refusal, Scratch, Sink, Step,
     ends_surely,
 };
+
+use super::source::Source;
 
 /// A string field longer than this is treated as unterminated.
 const TEXT_BYTES_MAX: usize = 4 << 20;

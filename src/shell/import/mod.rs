@@ -22,14 +22,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use tidemark_influxql::{Parameters, parse_query};
 
 use super::connection::{Connection, Failure, WriteTo};
 use super::flags::Flags;
 use super::interrupt::Interrupt;
-use super::progress;
 use super::session::Session;
-use super::{statement, text};
-use crate::influxql::{Parameters, parse_query};
+use super::{progress, statement, text};
 use heading::Heading;
 use lines::{Kind, Lines};
 use rejects::Rejects;

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-use crate::shell::connection::WriteTo;
-use crate::shell::output_file::OutputKind;
+use crate::connection::WriteTo;
+use crate::output_file::OutputKind;
 
 pub struct Rejects {
     file: BufWriter<File>,

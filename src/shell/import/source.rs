@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::bufread::MultiGzDecoder;
+use tidemark_line_protocol::encoding::utf16;
 
-use crate::line_protocol::encoding::utf16;
-use crate::shell::text::FromUtf16;
+use crate::text::FromUtf16;
 
 /// Maximum line length. A file with longer lines is assumed not to be line protocol.
 const LINE_BYTES_MAX: u64 = 64 << 20;

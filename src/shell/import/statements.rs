@@ -5,9 +5,10 @@
 
 use std::collections::HashMap;
 
-use crate::influxql::{Parameters, Statement, parse_query, quote_ident};
-use crate::shell::answer::{Answer, plain};
-use crate::shell::connection::{Ask, Connection, Failure};
+use tidemark_influxql::{Parameters, Statement, parse_query, quote_ident};
+
+use crate::connection::{Ask, Connection, Failure};
+use crate::response::{Answer, plain};
 
 /// The result of a statement that the server has responded to.
 pub enum Outcome {

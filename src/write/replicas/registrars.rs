@@ -6,9 +6,9 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 
 use super::{Local, Others, Replicas};
-use crate::cluster::writes::{fields_from, put_fields};
+use crate::cluster::replication::remote_write::{fields_from, put_fields};
 use crate::cluster::{Call, NodeState};
-use crate::write::types::Registrar;
+use crate::write::field_types::Registrar;
 use crate::write::{Backend, Routed, WriteError};
 
 /// The authority is replaced after it has been unreachable or failing for this long, or immediately if it has

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::model::FieldType;
-use tidemark_engine::model::coded::{self, Coded};
+use tidemark_engine::model::binary::{self, Coded};
 use tidemark_engine::wal::Entry;
-
-use super::*;
-use crate::cluster::writes::batches_of;
-use crate::cluster::{CallError, Pieces};
-use crate::line_protocol::Precision;
-use crate::meta::{
+use tidemark_line_protocol::Precision;
+use tidemark_meta::{
     Command, DatabaseInfo, NodeInfo, OwnerState, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
 };
-use crate::runtime::LocalFuture;
-use crate::runtime::sim::Simulation;
+use tidemark_runtime::LocalFuture;
+use tidemark_runtime::sim::Simulation;
+
+use super::*;
+use crate::cluster::replication::remote_write::batches_of;
+use crate::cluster::{CallError, Pieces};
 use crate::write::{WriteRequest, Writer, Written};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,7 +116,7 @@ impl Nodes for Node {
             let mut answer = Vec::new();
             if call == Call::RegisterFields {
                 let (group, asked): (ShardGroupId, Vec<FieldDefinition>) =
-                    coded::whole(&body).expect("a valid request");
+                    binary::whole(&body).expect("a valid request");
                 let mut types = cluster.decided.borrow_mut();
                 let (decided, new) = types.decide(group, &asked);
                 types.learn(group, &new);
@@ -235,7 +235,7 @@ impl Local for Node {
 
     async fn move_registrar(&self, group: ShardGroupId, silent: Vec<NodeId>) -> Result<(), MetaError> {
         let mut data = Data::clone(&self.0.data.borrow());
-        crate::meta::apply::apply(&mut data, &Command::MoveRegistrar { group, silent })?;
+        tidemark_meta::apply::apply(&mut data, &Command::MoveRegistrar { group, silent })?;
         *self.0.data.borrow_mut() = Arc::new(data);
         Ok(())
     }

@@ -4,11 +4,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raft::eraftpb::{Entry, Message, MessageType};
-use tidemark::meta::raft::message::{bundle, message_bytes};
-use tidemark::meta::{Asked, Beginning, Command, MetaStore, NoLink};
-use tidemark::runtime::sim::Simulation;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
+use tidemark_meta::raft::message::{bundle, message_bytes};
+use tidemark_meta::{Asked, Beginning, Command, MetaStore, NoLink};
+use tidemark_runtime::sim::Simulation;
 
 async fn open(simulation: &Simulation) -> MetaStore {
     let link = Rc::new(NoLink);

@@ -18,12 +18,13 @@ use super::wire::small_batch;
 const VALUES_MAX: usize = 1024;
 
 pub fn meta(bytes: &[u8]) {
-    let _ = tidemark::meta::codec::decode_command(bytes);
-    let _ = tidemark::meta::codec::decode_data(bytes);
+    let _ = tidemark_meta::codec::decode_command(bytes);
+    let _ = tidemark_meta::codec::decode_data(bytes);
 }
 
 pub fn meta_seeds() -> Vec<Vec<u8>> {
-    use tidemark::meta::{Command, Data, apply::apply, codec};
+    use tidemark_meta::apply::apply;
+    use tidemark_meta::{Command, Data, codec};
     let command = Command::CreateDatabase { name: "db".to_owned(), spec: None, autocreate: true };
     let mut data = Data::default();
     let _ = apply(&mut data, &command);

@@ -5,11 +5,11 @@ use std::rc::Rc;
 
 use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
-use tidemark_net::mux::asking::{Asking, Question};
+use tidemark_net::mux::client::{Asking, Question};
 use tidemark_net::mux::connection::Wire;
 use tidemark_net::mux::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
 use tidemark_net::mux::handshake::{Handshake, Identity, Lane, Room, Secret};
-use tidemark_net::mux::serving::Serving;
+use tidemark_net::mux::server::Serving;
 use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::Server;
 use tidemark_net::socket::sim::{Faults, pair};

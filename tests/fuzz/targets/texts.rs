@@ -12,7 +12,7 @@ pub fn line_protocol_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn influxql(bytes: &[u8]) {
-    tidemark::influxql::fuzz(&String::from_utf8_lossy(bytes));
+    tidemark_influxql::fuzz(&String::from_utf8_lossy(bytes));
 }
 
 pub fn influxql_seeds() -> Vec<Vec<u8>> {

@@ -4,7 +4,7 @@ use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response};
 use tidemark_engine::Error;
-use tidemark_engine::model::coded::{Coded, bytes_of, whole};
+use tidemark_engine::model::binary::{Coded, bytes_of, whole};
 use tidemark_engine::model::{Batch, Column, FieldType, ShardGroupId, ShardId, TimeRange, Value};
 use tidemark_engine::scan::request::*;
 use tidemark_net::http1::{Answer, Connections, Encoding, RequestBody};

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
-use tidemark_engine::together::together;
+use tidemark_engine::task::join::together;
 
 use super::{NODES, World, host};
 use crate::oracle::Random;

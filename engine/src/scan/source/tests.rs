@@ -7,7 +7,7 @@ use super::*;
 use crate::codec::Temperature;
 use crate::disk::sim::SimDisk;
 use crate::model::SeriesKey;
-use crate::pace::ask_whether_a_turn_is_over;
+use crate::task::yield_budget::ask_whether_a_turn_is_over;
 use crate::tsm::{BlockCache, TsmWriter};
 
 const MEASUREMENTS: [&[u8]; 3] = [b"m", b"m!", b"n"];

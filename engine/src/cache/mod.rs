@@ -1,0 +1,684 @@
+//! The write cache: one generation of a shard's rows that are not yet in TSM files.
+//!
+//! Writes go to the shard's *hot* generation. A snapshot *seals* it and starts a new one. Both share the
+//! [`ActiveIndex`], so series and shape positions are valid in either. A sealed generation may accept late
+//! rows for a short time and is immutable afterwards. It is freed once its TSM file is in the manifest and no
+//! reader holds it.
+//!
+//! Each series stores its rows in arrival order, in a linked list of chunks allocated from one arena. Chunks
+//! grow from 32 B to 4 KiB of row data, so that a series with one row is cheap and a busy series is read
+//! sequentially.
+//!
+//! ```text
+//! page (64 KiB)  [ chunk | chunk | … ]
+//! chunk          u32     address of the next chunk, or 0
+//!                u32     bytes used; the top bit marks a long chunk
+//!                rows
+//! long chunk     (640 B or more) has these additional header fields before the rows:
+//!                u32     address of the previous chunk, then 4 bytes of padding
+//!                i64     maximum timestamp of all previous chunks
+//!                i64 × 2 minimum and maximum timestamp of this chunk
+//! row            varint  shape + 1
+//!                varint  zigzag-encoded delta-of-delta of the timestamp
+//!                varint  length of the rest of the row
+//!                values, encoded as in the batch (docs/formats/batch.md)
+//!                varint  batch number, only if versions are tracked
+//! ```
+//!
+//! Delta encoding restarts in each long chunk, so that a reader can decode or skip it independently. Until a
+//! long chunk is full, its minimum and maximum only cover the rows on either side of a decrease in the
+//! timestamp.
+//!
+//! An insert touches the series' list entry and the end of its last chunk. These two CPU cache misses are
+//! prefetched for a group of rows at a time.
+
+mod late;
+mod lists;
+mod newest;
+mod out_of_order;
+mod read;
+mod row_stats;
+mod transposed;
+
+use std::ops::AddAssign;
+
+use crate::index::active::{ActiveIndex, NO_POSITION, SeriesPosition, Shape, ShapePosition};
+use crate::limits::CACHE_GENERATION_BYTES_MAX;
+use crate::model::batch::{copy_values, value_length};
+use crate::model::varint::{take_varint, varints_length, write_varints, zigzag};
+use crate::model::{Batch, TimeRange, Version};
+use crate::prefetch::prefetch;
+use lists::Lists;
+
+pub use newest::{Newest, Older, newest};
+pub use read::{Part, Walk};
+pub use row_stats::{Survey, rows_together};
+pub use transposed::ReusedRows;
+
+const PAGE_BITS: u32 = 16;
+const PAGE_BYTES: usize = 1 << PAGE_BITS;
+const CHUNK_HEADER_BYTES: usize = 8;
+const LONG_HEADER_BYTES: usize = 40;
+/// Chunks of at least this size use the long header.
+const LONG_CHUNK_BYTES: usize = 640;
+const CHUNK_BYTES_MIN: usize = 40;
+const CHUNK_BYTES_MAX: usize = 4096;
+/// Number of rows whose lists are prefetched together.
+const APPENDED_TOGETHER: usize = 16;
+/// Maximum size of a row header, which consists of three varints.
+const ROW_HEADER_MAX: usize = 5 + 10 + 5;
+
+/// One generation of one shard's cache.
+#[derive(Debug)]
+pub struct Cache {
+    lists: Lists,
+    pages: Vec<Vec<u8>>,
+    page_bytes: u64,
+    /// Bytes allocated from the last page.
+    page_used: usize,
+    /// The timestamp that the first row of a list or long chunk is encoded relative to.
+    base_time: i64,
+    rows: u64,
+    series: u64,
+    /// Row counts by shape position. Shorter than the index's shape list if the newest shapes have no rows in
+    /// this generation.
+    shape_rows: Vec<u64>,
+    time_min: i64,
+    time_max: i64,
+    /// Minimum and maximum version of the inserted batches.
+    versions: Option<(Version, Version)>,
+    /// Whether new rows store their batch number.
+    keeps_versions: bool,
+    /// Batch versions, indexed by batch number.
+    numbered: Vec<Version>,
+    entered: Entered,
+}
+
+/// Series and shapes that got their first row in a generation.
+#[derive(Debug, Default)]
+pub struct Entered {
+    pub series: Vec<SeriesPosition>,
+    pub shapes: Vec<ShapePosition>,
+}
+
+/// The chunk list that holds the rows of one series.
+#[derive(Debug, Clone, Copy, Default)]
+struct RowList {
+    last_time: i64,
+    last_step: i64,
+    /// Addresses of the first and last chunks. 0 means none and is never allocated.
+    head: u32,
+    tail: u32,
+    tail_used: u32,
+    tail_bytes: u32,
+    /// Offset of the last row within the last chunk.
+    last_row: u32,
+    /// The row count. The top bit is set if rows are out of order or repeat a timestamp.
+    rows: u32,
+}
+
+impl RowList {
+    fn rows(&self) -> usize {
+        (self.rows & !OUT_OF_ORDER) as usize
+    }
+
+    fn is_out_of_order(&self) -> bool {
+        self.rows & OUT_OF_ORDER != 0
+    }
+
+    fn has_long_tail(&self) -> bool {
+        self.tail_bytes as usize >= LONG_CHUNK_BYTES
+    }
+}
+
+const OUT_OF_ORDER: u32 = 1 << 31;
+/// Flag in a chunk's "bytes used" field that marks a long chunk.
+const LONG: u32 = 1 << 31;
+
+/// A row waiting to be appended, with its series and shape resolved to index positions.
+#[derive(Debug, Clone, Copy, Default)]
+struct Placed<'a> {
+    position: SeriesPosition,
+    shape: ShapePosition,
+    timestamp: i64,
+    bytes: &'a [u8],
+    values: u32,
+}
+
+/// The index positions of a batch's series and shapes, valid in every generation of a shard. They are
+/// resolved once per batch, so that inserting a row needs no hash lookup.
+pub struct Places {
+    series: Vec<SeriesPosition>,
+    /// Each shape's position and field count.
+    shapes: Vec<(ShapePosition, u32)>,
+    /// Number of series in the index.
+    series_known: usize,
+}
+
+impl Places {
+    /// Looks up the batch's series and shapes, adding new ones to the index.
+    pub fn of(index: &mut ActiveIndex, batch: &Batch) -> Self {
+        let series = index.positions_of(batch);
+        let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
+        let shapes = shapes.map(|shape| (index.shape_position(shape), shape.field_count() as u32)).collect();
+        Self { series, shapes, series_known: index.len() }
+    }
+
+    /// Returns the index position of entry `series` of the batch's series table.
+    pub fn of_series(&self, series: u32) -> SeriesPosition {
+        self.series[series as usize]
+    }
+
+    /// Returns the counts that inserting the whole batch would produce.
+    pub fn inserted(&self, batch: &Batch) -> Inserted {
+        let values_of = |shape: u32| u64::from(self.shapes[shape as usize].1);
+        let rows = batch.row_count() as u64;
+        let values = match self.shapes.len() {
+            1 => rows * values_of(0),
+            _ => batch.rows().map(|row| values_of(row.shape)).sum(),
+        };
+        Inserted { rows, values, ..Inserted::default() }
+    }
+}
+
+/// Row and value counts of an insert.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Inserted {
+    pub rows: u64,
+    pub values: u64,
+    /// Rows dropped because the generation or its index is full.
+    pub full: u64,
+}
+
+impl AddAssign for Inserted {
+    fn add_assign(&mut self, other: Self) {
+        self.rows += other.rows;
+        self.values += other.values;
+        self.full += other.full;
+    }
+}
+
+impl Default for Cache {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Cache {
+    pub fn new() -> Self {
+        Self {
+            lists: Lists::default(),
+            pages: Vec::new(),
+            page_bytes: 0,
+            page_used: 0,
+            base_time: 0,
+            rows: 0,
+            series: 0,
+            shape_rows: Vec::new(),
+            time_min: i64::MAX,
+            time_max: i64::MIN,
+            versions: None,
+            keeps_versions: false,
+            numbered: Vec::new(),
+            entered: Entered::default(),
+        }
+    }
+
+    /// Returns the series and shapes that the last insert added. Call this after every insert.
+    pub fn take_entered(&mut self) -> Entered {
+        std::mem::take(&mut self.entered)
+    }
+
+    /// Returns the minimum and maximum version of the inserted batches.
+    pub fn versions(&self) -> (Version, Version) {
+        self.versions.unwrap_or_default()
+    }
+
+    /// Resolves conflicting writes by version from now on. Existing rows count as older than all future rows.
+    pub fn keep_versions(&mut self) {
+        self.keeps_versions = true;
+    }
+
+    /// Returns the minimum and maximum batch version, or `None` if versions are not tracked.
+    pub fn versions_kept(&self) -> Option<(Version, Version)> {
+        self.versions.filter(|_| self.keeps_versions)
+    }
+
+    /// Prepares for a replay that may deliver a batch or delete with this version again.
+    pub fn expect_version(&mut self, version: Version) {
+        self.keep_versions();
+        self.note_version(version);
+    }
+
+    fn note_version(&mut self, version: Version) {
+        let (min, max) = self.versions.unwrap_or((version, version));
+        self.versions = Some((min.min(version), max.max(version)));
+    }
+
+    /// Returns the version of a row, given by the batch number that follows its values.
+    fn version_of(&self, shape: &Shape, mut values: &[u8]) -> Option<Version> {
+        for field in &shape.fields {
+            values = &values[value_length(values, field.field_type)?..];
+        }
+        self.numbered.get(take_varint(&mut values)? as usize).copied()
+    }
+
+    /// Returns the memory in use in bytes, excluding the active index.
+    pub fn bytes(&self) -> u64 {
+        self.page_bytes + self.lists.bytes() + (self.numbered.capacity() * size_of::<Version>()) as u64
+    }
+
+    pub fn rows(&self) -> u64 {
+        self.rows
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.rows == 0
+    }
+
+    /// Returns the number of series that have rows in this generation.
+    pub fn series(&self) -> u64 {
+        self.series
+    }
+
+    /// Returns a range that covers all timestamps, or an empty range if there are no rows. Deletes do not
+    /// shrink it.
+    pub fn time_range(&self) -> TimeRange {
+        if self.rows == 0 {
+            return TimeRange::new(0, 0);
+        }
+        TimeRange::new(self.time_min, self.time_max.saturating_add(1))
+    }
+
+    /// Returns whether every series and shape of the batch already has rows in this generation.
+    pub fn knows(&self, places: &Places) -> bool {
+        let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
+        let is_known = |&(shape, _): &(ShapePosition, u32)| self.rows_of_shape(shape) > 0;
+        places.shapes.iter().all(is_known) && places.series.iter().all(|&position| has_rows(position))
+    }
+
+    /// Returns whether the batches fit even if every row needs a new chunk.
+    pub fn has_room_for<'a>(&self, batches: impl IntoIterator<Item = &'a Batch>) -> bool {
+        let most = |batch: &Batch| batch.row_count() * (2 * CHUNK_BYTES_MAX) + 2 * batch.as_bytes().len();
+        let wanted = batches.into_iter().map(|batch| most(batch) as u64).sum::<u64>();
+        self.page_bytes + PAGE_BYTES as u64 + wanted <= CACHE_GENERATION_BYTES_MAX
+    }
+
+    /// Inserts all rows of a batch without checking field types.
+    pub fn insert(&mut self, index: &mut ActiveIndex, batch: &Batch) -> Inserted {
+        self.insert_some(batch, &Places::of(index, batch), |_| true)
+    }
+
+    /// Inserts the rows whose timestamps pass `filter`. Other rows are not counted in the result.
+    pub fn insert_some(&mut self, batch: &Batch, places: &Places, meant: impl Fn(i64) -> bool) -> Inserted {
+        let version = batch.version();
+        self.note_version(version);
+        if !self.keeps_versions {
+            return self.insert_rows::<false>(batch, places, meant, 0);
+        }
+        if self.numbered.last() != Some(&version) {
+            self.numbered.push(version);
+        }
+        let number = self.numbered.len() as u64 - 1;
+        self.insert_rows::<true>(batch, places, meant, number)
+    }
+
+    /// Inserts rows, storing the batch number `number` in each if `NUMBERED` is set.
+    fn insert_rows<const NUMBERED: bool>(
+        &mut self,
+        batch: &Batch,
+        places: &Places,
+        meant: impl Fn(i64) -> bool,
+        number: u64,
+    ) -> Inserted {
+        let mut inserted = Inserted::default();
+        let Places { series, shapes, series_known } = places;
+        if self.lists.len() < *series_known {
+            self.lists.grow_to(*series_known);
+        }
+        let mut rows = batch.rows();
+        let mut group = [Placed::default(); APPENDED_TOGETHER];
+        loop {
+            let mut count = 0;
+            while count < APPENDED_TOGETHER {
+                let Some(row) = rows.next() else { break };
+                if !meant(row.timestamp) {
+                    continue;
+                }
+                let (shape, values) = shapes[row.shape as usize];
+                let position = series[row.series as usize];
+                if position == NO_POSITION {
+                    inserted.full += 1;
+                    continue;
+                }
+                self.lists.prefetch(position);
+                let (timestamp, bytes) = (row.timestamp, row.values);
+                group[count] = Placed { position, shape, timestamp, bytes, values };
+                count += 1;
+            }
+            let group = &group[..count];
+            if group.is_empty() {
+                return inserted;
+            }
+            for placed in group {
+                let list = &self.lists[placed.position];
+                if let Some(page) = self.pages.get((list.tail >> PAGE_BITS) as usize) {
+                    let tail = list.tail as usize & (PAGE_BYTES - 1);
+                    prefetch(page, tail + list.tail_used as usize);
+                    if placed.timestamp <= list.last_time {
+                        // An out-of-order row also updates the chunk header.
+                        prefetch(page, tail);
+                    }
+                }
+            }
+            for placed in group {
+                let Placed { position, shape, timestamp, bytes, .. } = *placed;
+                if self.append::<NUMBERED>(position, shape, timestamp, bytes, number) {
+                    inserted.rows += 1;
+                    inserted.values += u64::from(placed.values);
+                } else {
+                    inserted.full += 1;
+                }
+            }
+        }
+    }
+
+    /// Appends one row. Returns false if the generation is full.
+    #[inline]
+    fn append<const NUMBERED: bool>(
+        &mut self,
+        position: SeriesPosition,
+        shape: ShapePosition,
+        timestamp: i64,
+        values: &[u8],
+        number: u64,
+    ) -> bool {
+        let values_length = values.len() + if NUMBERED { varints_length([number]) } else { 0 };
+        if self.rows == 0 {
+            self.base_time = timestamp;
+        }
+        // Update the list in place. Building a copy and storing it would stall on store forwarding.
+        let mut list = &mut self.lists[position];
+        let is_first = list.rows() == 0;
+        let mut starts_anew = is_first;
+        let former = if is_first { (self.base_time, 0) } else { (list.last_time, list.last_step) };
+        let (mut step, mut header) = RowHeader::of(shape, timestamp, former, values_length);
+        if list.tail_used as usize + header.length() + values_length > list.tail_bytes as usize {
+            let mut longer = *list;
+            if !self.add_chunk(&mut longer, ROW_HEADER_MAX + values_length) {
+                return false;
+            }
+            list = &mut self.lists[position];
+            *list = longer;
+            if list.has_long_tail() {
+                starts_anew = true;
+                (step, header) = RowHeader::first(shape, timestamp, self.base_time, values_length);
+            }
+        }
+        let length = header.length() + values_length;
+        let page = &mut self.pages[(list.tail >> PAGE_BITS) as usize];
+        let start = (list.tail as usize & (PAGE_BYTES - 1)) + list.tail_used as usize;
+        let row = &mut page[start..start + length];
+        header.write(row);
+        let values_at = length - values_length;
+        let mut values_end = if NUMBERED { values_at + values.len() } else { length };
+        copy_values(&mut row[values_at..values_end], values);
+        if NUMBERED {
+            write_varints(row, &mut values_end, [number]);
+        }
+        list.last_row = list.tail_used;
+        list.tail_used += length as u32;
+        if is_first {
+            self.series += 1;
+            self.entered.series.push(position);
+        } else if timestamp <= list.last_time {
+            list.rows |= OUT_OF_ORDER;
+            if list.has_long_tail() && list.last_row as usize > LONG_HEADER_BYTES {
+                widen_tail(&mut page[list.tail as usize & (PAGE_BYTES - 1)..], list.last_time, timestamp);
+            }
+        }
+        // The first row's delta is relative to the base time, so it does not predict the next delta.
+        list.last_step = if starts_anew { 0 } else { step };
+        list.last_time = timestamp;
+        list.rows += 1;
+        self.rows += 1;
+        if self.shape_rows.len() <= shape as usize {
+            self.shape_rows.resize(shape as usize + 1, 0);
+        }
+        self.shape_rows[shape as usize] += 1;
+        if self.shape_rows[shape as usize] == 1 {
+            self.entered.shapes.push(shape);
+        }
+        self.time_min = self.time_min.min(timestamp);
+        self.time_max = self.time_max.max(timestamp);
+        true
+    }
+
+    /// Appends a chunk with space for at least `length` bytes of rows. Returns false if the generation is
+    /// full.
+    #[inline(never)]
+    fn add_chunk(&mut self, list: &mut RowList, length: usize) -> bool {
+        let wanted = (2 * list.tail_bytes as usize).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+        let bytes = wanted.max(CHUNK_HEADER_BYTES + length);
+        let is_long = bytes >= LONG_CHUNK_BYTES;
+        let bytes = if is_long { bytes.max(LONG_HEADER_BYTES + length) } else { bytes };
+        let Some(address) = self.allocate(bytes) else { return false };
+        let span = self.tail_span(list);
+        if is_long {
+            let time_max = self.time_max_of(list, span);
+            let chunk = self.chunk_mut(address);
+            chunk[4..8].copy_from_slice(&LONG.to_le_bytes());
+            chunk[8..12].copy_from_slice(&list.tail.to_le_bytes());
+            chunk[16..24].copy_from_slice(&time_max.to_le_bytes());
+            put_span(chunk, (i64::MAX, i64::MIN));
+        }
+        if list.tail == 0 {
+            list.head = address;
+        } else {
+            self.close_tail(list, span, address);
+        }
+        list.tail = address;
+        list.tail_used = if is_long { LONG_HEADER_BYTES } else { CHUNK_HEADER_BYTES } as u32;
+        list.tail_bytes = bytes as u32;
+        true
+    }
+
+    /// Finalizes the header of a full tail chunk. `span` is its [`tail_span`](Self::tail_span).
+    fn close_tail(&mut self, list: &RowList, span: Option<(i64, i64)>, next: u32) {
+        let used = list.tail_used;
+        let chunk = self.chunk_mut(list.tail);
+        chunk[0..4].copy_from_slice(&next.to_le_bytes());
+        match span {
+            None => chunk[4..8].copy_from_slice(&used.to_le_bytes()),
+            Some((min, max)) => {
+                chunk[4..8].copy_from_slice(&(used | LONG).to_le_bytes());
+                put_span(chunk, (min, max));
+            }
+        }
+    }
+
+    /// Allocates `bytes` zeroed bytes within one page and returns their address, which is never 0.
+    fn allocate(&mut self, bytes: usize) -> Option<u32> {
+        let has_room = self.pages.last().is_some_and(|page| self.page_used + bytes <= page.len());
+        if !has_room {
+            if self.pages.is_empty() {
+                // Page 0 stays empty, so that no address is 0.
+                self.pages.push(Vec::new());
+            }
+            // The first pages are short, to keep small shards small. A page larger than `PAGE_BYTES` holds a
+            // single chunk at offset 0, so offsets always fit in `PAGE_BITS`.
+            let capacity = PAGE_BYTES.min(512 << self.pages.len().min(16)).max(bytes);
+            if self.page_bytes + capacity as u64 > CACHE_GENERATION_BYTES_MAX
+                || self.pages.len() >= 1 << (32 - PAGE_BITS)
+            {
+                return None;
+            }
+            self.page_bytes += capacity as u64;
+            self.pages.push(vec![0; capacity]);
+            self.page_used = 0;
+        }
+        let at = self.pages.len() - 1;
+        let start = self.page_used;
+        self.page_used += bytes;
+        Some((at << PAGE_BITS | start) as u32)
+    }
+
+    fn chunk_mut(&mut self, address: u32) -> &mut [u8] {
+        &mut self.pages[(address >> PAGE_BITS) as usize][address as usize & (PAGE_BYTES - 1)..]
+    }
+
+    fn chunk(&self, address: u32) -> &[u8] {
+        &self.pages[(address >> PAGE_BITS) as usize][address as usize & (PAGE_BYTES - 1)..]
+    }
+
+    /// Returns the number of rows with this shape, including duplicate timestamps.
+    pub fn rows_of_shape(&self, shape: ShapePosition) -> u64 {
+        self.shape_rows.get(shape as usize).copied().unwrap_or(0)
+    }
+
+    /// Returns the number of rows of a series, including duplicate timestamps.
+    #[inline]
+    pub fn row_count(&self, position: SeriesPosition) -> usize {
+        self.lists.get(position).map_or(0, RowList::rows)
+    }
+
+    /// Deletes the rows of a series within `time` and returns their count. If `before` is set, only rows with
+    /// a lower version are deleted.
+    pub fn delete(
+        &mut self,
+        index: &ActiveIndex,
+        position: SeriesPosition,
+        time: TimeRange,
+        before: Option<Version>,
+    ) -> u64 {
+        let count = self.row_count(position);
+        if count == 0 || !time.overlaps(&self.time_range()) {
+            return 0;
+        }
+        let list = self.lists[position];
+        let mut kept: Vec<(ShapePosition, i64, Vec<u8>)> = Vec::new();
+        let mut shapes: Vec<ShapePosition> = Vec::with_capacity(count);
+        self.each_row(list, None, |shape, timestamp, values| {
+            shapes.push(shape);
+            let is_older = || {
+                let version = || self.version_of(&index.shapes()[shape as usize], values);
+                before.is_none_or(|before| version().is_none_or(|version| version < before))
+            };
+            if !time.contains(timestamp) || !is_older() {
+                kept.push((shape, timestamp, values.to_vec()));
+            }
+        });
+        if kept.len() == count {
+            return 0;
+        }
+        // Rewrite the remaining rows. The old chunks are not reclaimed until the snapshot.
+        self.lists[position] = RowList::default();
+        self.rows -= count as u64;
+        self.series -= 1;
+        for shape in shapes {
+            self.shape_rows[shape as usize] -= 1;
+        }
+        let removed = count - kept.len();
+        for (shape, timestamp, values) in kept {
+            // `values` still ends with the batch number, if the row had one.
+            self.append::<false>(position, shape, timestamp, &values, 0);
+        }
+        // The series is not new, and positions may be reassigned before the next `take_first_seen`.
+        self.entered = Entered::default();
+        removed as u64
+    }
+
+    /// Migrates to the empty index `to`, which must have the same shapes, and adds the series that have rows
+    /// to it.
+    pub fn move_to(&mut self, from: &ActiveIndex, to: &mut ActiveIndex) {
+        let mut lists = Lists::default();
+        for (position, list) in self.lists.iter().enumerate() {
+            if list.rows() == 0 {
+                continue;
+            }
+            let position = position as SeriesPosition;
+            let moved = to.position(from.hash(position), from.key(position));
+            debug_assert_eq!(
+                moved,
+                Some(lists.len() as SeriesPosition),
+                "BUG: the target index was not empty"
+            );
+            lists.push(*list);
+        }
+        self.lists = lists;
+    }
+}
+
+#[inline]
+fn take(bytes: &mut &[u8]) -> u64 {
+    take_varint(bytes).expect("BUG: malformed row in the cache")
+}
+
+fn le_u32(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+}
+
+fn le_i64(bytes: &[u8], at: usize) -> i64 {
+    i64::from_le_bytes(bytes[at..at + 8].try_into().expect("BUG: slice is not 8 bytes long"))
+}
+
+/// Reads the minimum and maximum timestamp from a long chunk's header.
+fn span_of(chunk: &[u8]) -> (i64, i64) {
+    (le_i64(chunk, 24), le_i64(chunk, 32))
+}
+
+fn put_span(chunk: &mut [u8], (min, max): (i64, i64)) {
+    chunk[24..32].copy_from_slice(&min.to_le_bytes());
+    chunk[32..40].copy_from_slice(&max.to_le_bytes());
+}
+
+/// Records in a long tail chunk that the timestamp decreased from `from` to `to`. Together with the chunk's
+/// first and last rows, this determines its [`tail_span`](Cache::tail_span).
+fn widen_tail(chunk: &mut [u8], from: i64, to: i64) {
+    let (min, max) = span_of(chunk);
+    put_span(chunk, (min.min(to), max.max(from)));
+}
+
+/// A row header before encoding. It is encoded directly into the page, because copying from a temporary
+/// buffer would stall on store forwarding.
+struct RowHeader {
+    shape: u64,
+    change: u64,
+    values: u64,
+}
+
+impl RowHeader {
+    /// Returns the row's timestamp delta and header, given the previous row's timestamp and delta.
+    #[inline(always)]
+    fn of(
+        shape: ShapePosition,
+        timestamp: i64,
+        (time, last_step): (i64, i64),
+        values_length: usize,
+    ) -> (i64, Self) {
+        let step = timestamp.wrapping_sub(time);
+        let (shape, change) = (u64::from(shape) + 1, zigzag(step.wrapping_sub(last_step)));
+        (step, Self { shape, change, values: values_length as u64 })
+    }
+
+    /// Returns the timestamp delta and header for the first row of a long chunk.
+    #[cold]
+    fn first(shape: ShapePosition, timestamp: i64, base_time: i64, values_length: usize) -> (i64, Self) {
+        Self::of(shape, timestamp, (base_time, 0), values_length)
+    }
+
+    /// Returns the encoded length in bytes.
+    #[inline(always)]
+    fn length(&self) -> usize {
+        varints_length([self.shape, self.change, self.values])
+    }
+
+    /// Encodes the header at the start of `out`, which must be large enough.
+    #[inline(always)]
+    fn write(&self, out: &mut [u8]) {
+        write_varints(out, &mut 0, [self.shape, self.change, self.values]);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,52 @@
+//! Compacts a shard into a single file without its deleted rows, for tools that read the data directory of a
+//! stopped server.
+
+use std::rc::Rc;
+
+use crate::codec::Temperature;
+use crate::compact::manifest::Manifest;
+use crate::compact::merge::Merge;
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::pool::Pool;
+use crate::shard::FileSet;
+use crate::task::yield_budget::Pace;
+use crate::tsm::BlockCache;
+
+/// Input bytes per compaction step. Steps can be large because no other task is waiting.
+const STEP_BYTES: u64 = 64 << 20;
+
+/// The memory limit of the compaction.
+const MERGE_BYTES_MAX: u64 = 128 << 20;
+
+/// Returns the path of a file that holds all rows of the shard in `dir`, or `None` if there are no rows.
+///
+/// If the shard has a single file without tombstones or versions, returns that file. Otherwise writes a new
+/// file at `path`.
+pub async fn whole_file<D: Disk>(disk: &D, folder: &str, path: &str) -> Result<Option<String>> {
+    let manifest = Manifest::read(disk, folder, &disk.list(folder).await?).await?;
+    let blocks = BlockCache::new(0);
+    let set = FileSet::new(manifest, &[], disk, folder, &blocks)?;
+    if let ([file], []) = (set.files.as_slice(), set.tombstones.as_slice())
+        && file.entry.versions.is_none()
+    {
+        return Ok(Some(file.path().to_owned()));
+    }
+    let (pool, pace) = (Pool::new("merge", MERGE_BYTES_MAX), Pace::new());
+    // Versions are not needed in a standalone file.
+    let settled = (0, 0)..(u64::MAX, u64::MAX);
+    let tombstones = Rc::clone(&set.tombstones);
+    let mut merge =
+        Merge::start(disk, &pool, &blocks, path, &set.files, tombstones, settled, Temperature::Hot).await?;
+    loop {
+        match merge.step(STEP_BYTES, &pace).await {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(error) => {
+                merge.abandon().await?;
+                return Err(error);
+            }
+        }
+    }
+    Ok(merge.finish().await?.0.map(|_| path.to_owned()))
+}

@@ -1,0 +1,138 @@
+//! A copy-on-write overlay over a read-only directory. Changes go to a second directory, which is searched
+//! first. Tools use it to run startup recovery on a stopped server's data without modifying that data.
+
+use std::cell::RefCell;
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::DirEntry;
+use super::uring::{absent_is_fine, list_folder};
+
+/// All paths are relative to the root.
+pub(super) struct Aside {
+    /// The base directory, which is never modified.
+    root: PathBuf,
+    changes: PathBuf,
+    /// Removed or renamed paths, which must be hidden in the base directory.
+    gone: RefCell<HashSet<PathBuf>>,
+}
+
+impl Aside {
+    pub fn new(root: &Path, changes: PathBuf) -> Self {
+        Self { root: root.to_owned(), changes, gone: RefCell::default() }
+    }
+
+    /// Returns the directory that holds the changes.
+    pub fn folder(&self) -> &Path {
+        &self.changes
+    }
+
+    /// Returns the real location of `path`.
+    pub fn find(&self, path: &Path) -> PathBuf {
+        let changed = self.changes.join(path);
+        if self.is_gone(path) || changed.exists() { changed } else { self.root.join(path) }
+    }
+
+    fn is_gone(&self, path: &Path) -> bool {
+        let gone = self.gone.borrow();
+        !gone.is_empty() && path.ancestors().any(|path| gone.contains(path))
+    }
+
+    /// Copies the file into the overlay if necessary, and returns its writable location.
+    pub fn bring(&self, path: &Path) -> io::Result<PathBuf> {
+        let (from, to) = (self.find(path), self.changes.join(path));
+        if let Some(folder) = to.parent() {
+            fs::create_dir_all(folder)?;
+        }
+        if from != to && from.is_file() {
+            fs::copy(&from, &to)?;
+        }
+        Ok(to)
+    }
+
+    pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let brought = self.bring(from)?;
+        let to = self.changes.join(to);
+        if let Some(folder) = to.parent() {
+            fs::create_dir_all(folder)?;
+        }
+        fs::rename(brought, to)?;
+        self.gone.borrow_mut().insert(from.to_owned());
+        Ok(())
+    }
+
+    pub fn remove(&self, path: &Path) -> io::Result<()> {
+        let changed = self.changes.join(path);
+        absent_is_fine(if changed.is_dir() {
+            fs::remove_dir_all(changed)
+        } else {
+            fs::remove_file(changed)
+        })?;
+        self.gone.borrow_mut().insert(path.to_owned());
+        Ok(())
+    }
+
+    pub fn create_folder(&self, path: &Path) -> io::Result<()> {
+        fs::create_dir_all(self.changes.join(path))
+    }
+
+    pub fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        let mut entries = list_folder(&self.changes.join(path))?;
+        let changed: HashSet<String> = entries.iter().map(|entry| entry.name.clone()).collect();
+        let kept = list_folder(&self.root.join(path))?.into_iter();
+        entries.extend(
+            kept.filter(|entry| !changed.contains(&entry.name) && !self.is_gone(&path.join(&entry.name))),
+        );
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+
+    use crate::disk::blocking::PlainDisk;
+    use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode};
+
+    #[test]
+    fn a_folder_is_changed_to_the_eye_and_stays_as_it_was() {
+        let (root, changes) =
+            (tempfile::tempdir().expect("create temp dir"), tempfile::tempdir().expect("create temp dir"));
+        for (path, text) in [("a/1", "one"), ("a/2", "two"), ("a/3", "three"), ("b/1", "x")] {
+            std::fs::create_dir_all(root.path().join(path).parent().expect("path has a parent"))
+                .expect("create directory");
+            std::fs::write(root.path().join(path), text).expect("written");
+        }
+        let disk = PlainDisk::new(root.path()).with_changes_in(changes.path());
+        block_on(async {
+            let names = async |path| {
+                let entries = disk.list(path).await.expect("listed");
+                entries.into_iter().map(|entry| entry.name).collect::<Vec<_>>().join(" ")
+            };
+            let read = async |path| {
+                let file = disk.open(path, OpenMode::Read).await.ok()?;
+                Some(String::from_utf8_lossy(&file.read_at(0, 5).await.expect("read")).into_owned())
+            };
+            disk.remove_file("a/1").await.expect("removed");
+            disk.rename("a/2", "a/4").await.expect("renamed");
+            disk.remove_dir("b").await.expect("removed");
+            disk.create_dir_all("b").await.expect("create directory");
+            let file = disk.open("a/3", OpenMode::Write).await.expect("opened");
+            let mut buffer = AlignedBuffer::new();
+            buffer.extend_from_slice(&[b'z'; BLOCK_BYTES]);
+            file.write_at(BLOCK_BYTES as u64, buffer).await.expect("written");
+            assert_eq!((names("a").await.as_str(), names("b").await.as_str()), ("3 4", ""));
+            assert_eq!(
+                read("a/3").await.as_deref(),
+                Some("three"),
+                "existing contents were copied to the overlay"
+            );
+            assert_eq!(read("a/4").await.as_deref(), Some("two"));
+            assert_eq!((read("a/1").await, read("a/2").await, read("b/1").await), (None, None, None));
+        });
+        let kept = |path| std::fs::read_to_string(root.path().join(path)).expect("base file exists");
+        assert_eq!([kept("a/1"), kept("a/2"), kept("a/3"), kept("b/1")], ["one", "two", "three", "x"]);
+    }
+}

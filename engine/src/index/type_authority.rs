@@ -1,0 +1,283 @@
+//! The field type authority. One core per shard group assigns field types and persists them in the journal
+//! `data/<group>/fields`.
+//!
+//! The first type to arrive wins, and a type that has been returned never changes while its measurement
+//! exists. Each journal record either adds definitions or removes a measurement:
+//!
+//!     u8 0 definitions: per field: varint length, measurement, u8 type, varint length, field
+//!     u8 1 removal:     measurement (the rest of the record)
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use crate::compact::tombstone::{take_byte, take_bytes};
+use crate::disk::Disk;
+use crate::error::{Error, Result};
+use crate::index::fields::{FieldDefinition, FieldTypes};
+use crate::journal::{Damage, Journal, JournalOptions, Replay, ReplayReport};
+use crate::model::varint::put_varint;
+use crate::model::{FieldType, ShardGroupId};
+use crate::task::notify::Gate;
+
+/// Maximum number of open journals. At the limit, the oldest group's journal is closed, because new fields
+/// usually arrive for one group after another.
+const JOURNALS_OPEN_MAX: usize = 32;
+
+/// Assigns field types for the shard groups that this core is responsible for. One per core.
+pub struct Registrar<D: Disk> {
+    disk: D,
+    types: Rc<RefCell<FieldTypes>>,
+    damages: Damages,
+    journals: RefCell<BTreeMap<ShardGroupId, Rc<Journal<D>>>>,
+    /// Always at least 1.
+    journals_open_max: usize,
+    /// Serializes type assignments, removals and the opening of journals.
+    deciding: Gate,
+}
+
+/// Corruption found in field type journals.
+pub type Damages = Rc<RefCell<Vec<Damage>>>;
+
+/// Maximum number of corruptions retained for reporting.
+const DAMAGES_MAX: usize = 1024;
+
+fn folder(group: ShardGroupId) -> String {
+    format!("data/{group}/fields")
+}
+
+impl<D: Disk> Registrar<D> {
+    /// Creates an authority that keeps at most `files_open_max` files open. Assigned types are added to
+    /// `types`, the core's cache. Corruption found in the journals is added to `corruptions`.
+    pub fn new(disk: D, types: Rc<RefCell<FieldTypes>>, damages: Damages, files_open_max: usize) -> Self {
+        let journals_open_max = files_open_max.clamp(1, JOURNALS_OPEN_MAX);
+        Self { disk, types, damages, journals: RefCell::default(), journals_open_max, deciding: Gate::new() }
+    }
+
+    /// Assigns types to new fields and returns the effective definitions in request order. New definitions
+    /// are durable when this returns.
+    pub async fn register(
+        &self,
+        group: ShardGroupId,
+        asked: &[FieldDefinition],
+    ) -> Result<Vec<FieldDefinition>> {
+        let _inside = self.deciding.enter().await;
+        let journal = self.journal(group).await?;
+        let (answer, new) = self.types.borrow().decide(group, asked);
+        if !new.is_empty() {
+            journal.append(&definitions_to_bytes(&new)).await?;
+            self.types.borrow_mut().learn(group, &new);
+        }
+        Ok(answer)
+    }
+
+    /// Returns the requested fields that already have a type, with that type.
+    pub async fn known(
+        &self,
+        group: ShardGroupId,
+        mut asked: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        // If the journal is already loaded, skip the lock so that a slow disk write cannot delay the lookup.
+        if !self.journals.borrow().contains_key(&group) {
+            let _inside = self.deciding.enter().await;
+            self.journal(group).await?;
+        }
+        let types = self.types.borrow();
+        asked.retain_mut(|field| {
+            let known = types.field_type(group, &field.measurement, &field.field);
+            field.field_type = known.unwrap_or(field.field_type);
+            known.is_some()
+        });
+        Ok(asked)
+    }
+
+    /// Durably removes a measurement's types.
+    pub async fn forget(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+        let _inside = self.deciding.enter().await;
+        let journal = self.journal(group).await?;
+        if self.types.borrow().fields(group, measurement).is_none() {
+            return Ok(());
+        }
+        let mut record = vec![1];
+        record.extend_from_slice(measurement);
+        journal.append(&record).await?;
+        self.types.borrow_mut().forget_measurement(group, measurement);
+        Ok(())
+    }
+
+    /// Returns a group's journal, opening and replaying it if necessary. The caller must hold `lock`, because
+    /// two tasks that opened the same journal would overwrite each other's records.
+    async fn journal(&self, group: ShardGroupId) -> Result<Rc<Journal<D>>> {
+        if let Some(journal) = self.journals.borrow().get(&group) {
+            return Ok(journal.clone());
+        }
+        let crowded = {
+            let mut journals = self.journals.borrow_mut();
+            if journals.len() >= self.journals_open_max { journals.pop_first() } else { None }
+        };
+        if let Some((_, journal)) = crowded {
+            journal.close().await?;
+        }
+        let folder = folder(group);
+        self.disk.create_dir_all(&folder).await?;
+        let mut replay = Replay::open(self.disk.clone(), &folder, JournalOptions::growing()).await?;
+        while let Some(record) = replay.next().await? {
+            apply(&mut self.types.borrow_mut(), group, record.body)
+                .ok_or_else(|| malformed(&folder, record.sequence))?;
+        }
+        let (journal, report) = replay.finish(0).await?;
+        note_damages(&self.damages, &report);
+        let journal = Rc::new(journal);
+        self.journals.borrow_mut().insert(group, journal.clone());
+        Ok(journal)
+    }
+
+    /// Closes all journals.
+    pub async fn close(&self) -> Result<()> {
+        let _inside = self.deciding.enter().await;
+        for journal in self.journals.take().into_values() {
+            journal.close().await?;
+        }
+        Ok(())
+    }
+}
+
+/// Loads a group's types into a core's cache without assigning any. WAL replay needs them before it applies
+/// its first entry.
+pub async fn read_types<D: Disk>(
+    disk: &D,
+    types: &RefCell<FieldTypes>,
+    damages: &Damages,
+    group: ShardGroupId,
+) -> Result<()> {
+    let folder = folder(group);
+    let mut replay = Replay::open(disk.clone(), &folder, JournalOptions::growing()).await?;
+    types.borrow_mut().learn(group, &[]);
+    while let Some(record) = replay.next().await? {
+        apply(&mut types.borrow_mut(), group, record.body)
+            .ok_or_else(|| malformed(&folder, record.sequence))?;
+    }
+    note_damages(damages, replay.report());
+    Ok(())
+}
+
+/// Records the corruption found by a journal replay, skipping duplicates. Fields whose types were lost may be
+/// assigned different types from now on; stored values are unaffected.
+fn note_damages(damages: &Damages, report: &ReplayReport) {
+    let mut known = damages.borrow_mut();
+    for damage in &report.damages {
+        if known.len() < DAMAGES_MAX && !known.contains(damage) {
+            known.push(damage.clone());
+        }
+    }
+}
+
+fn malformed(folder: &str, sequence: u64) -> Error {
+    let what = format!("record {sequence} is not a valid field type record");
+    Error::Corrupted { file: folder.to_owned(), offset: 0, what }
+}
+
+fn definitions_to_bytes(definitions: &[FieldDefinition]) -> Vec<u8> {
+    let mut bytes = vec![0];
+    for definition in definitions {
+        put_varint(&mut bytes, definition.measurement.len() as u64);
+        bytes.extend_from_slice(&definition.measurement);
+        bytes.push(definition.field_type as u8);
+        put_varint(&mut bytes, definition.field.len() as u64);
+        bytes.extend_from_slice(&definition.field);
+    }
+    bytes
+}
+
+/// Applies a journal record to `types`. Returns `None` if the record is malformed.
+fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Option<()> {
+    match take_byte(&mut record)? {
+        0 => {
+            let mut definitions = Vec::new();
+            while !record.is_empty() {
+                definitions.push(FieldDefinition {
+                    measurement: take_bytes(&mut record)?.to_vec(),
+                    field_type: FieldType::from_byte(take_byte(&mut record)?)?,
+                    field: take_bytes(&mut record)?.to_vec(),
+                });
+            }
+            types.learn(group, &definitions);
+        }
+        1 => types.forget_measurement(group, record),
+        _ => return None,
+    }
+    Some(())
+}
+
+#[cfg(all(test, feature = "sim"))]
+#[allow(clippy::unwrap_used, reason = "a test may panic")]
+mod tests {
+    use futures_lite::future::{block_on, zip};
+
+    use super::*;
+    use crate::disk::sim::SimDisk;
+
+    fn definition(measurement: &str, field: &str, field_type: FieldType) -> FieldDefinition {
+        FieldDefinition { measurement: measurement.into(), field: field.into(), field_type }
+    }
+
+    #[test]
+    fn decisions_survive_a_power_cut_and_forgotten_measurements_stay_forgotten() {
+        block_on(async {
+            let disk = SimDisk::new(7);
+            let group = ShardGroupId(3);
+            let open = |disk: &SimDisk| Registrar::new(disk.clone(), Rc::default(), Rc::default(), 1);
+            let registrar = open(&disk);
+            let float = definition("m", "v", FieldType::Float);
+            let other = definition("n", "v", FieldType::Integer);
+            registrar.register(group, &[float.clone(), other.clone()]).await.expect("types are registered");
+
+            let disk = disk.crash();
+            let registrar = open(&disk);
+            let late = definition("m", "v", FieldType::String);
+            assert_eq!(registrar.register(group, &[late]).await, Ok(vec![float.clone()]));
+            registrar.forget(group, b"m").await.expect("measurement is removed");
+
+            let disk = disk.crash();
+            let types = RefCell::default();
+            read_types(&disk, &types, &Rc::default(), group).await.expect("journal is read");
+            assert_eq!(types.borrow().field_type(group, b"m", b"v"), None);
+            assert_eq!(types.borrow().field_type(group, b"n", b"v"), Some(FieldType::Integer));
+        });
+    }
+
+    #[test]
+    fn a_question_beside_a_decision_takes_nothing_from_it() {
+        for seed in 0..200 {
+            let disk = SimDisk::new(seed);
+            disk.slow(20);
+            let registrar = Registrar::new(disk.clone(), Rc::default(), Rc::default(), 1);
+            // Look up either the same group, or another group whose journal evicts this one's.
+            let (group, asked_about) = (ShardGroupId(1), ShardGroupId(1 + seed % 2));
+            let fields = ["a", "b", "c"].map(|field| definition("m", field, FieldType::Float));
+            let decisions = async {
+                for field in fields.chunks(1) {
+                    assert_eq!(registrar.register(group, field).await, Ok(field.to_vec()), "seed {seed}");
+                }
+            };
+            let (known, ()) = block_on(zip(registrar.known(asked_about, Vec::new()), decisions));
+            assert_eq!(known, Ok(Vec::new()), "seed {seed}");
+
+            let registrar = Registrar::new(disk.crash(), Rc::default(), Rc::default(), 1);
+            assert_eq!(block_on(registrar.known(group, fields.to_vec())), Ok(fields.to_vec()), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn cut_or_changed_records_never_panic() {
+        let bytes = definitions_to_bytes(&[definition("m", "field", FieldType::Boolean)]);
+        for at in 0..bytes.len() {
+            apply(&mut FieldTypes::new(), ShardGroupId(1), &bytes[..at]);
+            for bit in 0..8 {
+                let mut changed = bytes.clone();
+                changed[at] ^= 1 << bit;
+                apply(&mut FieldTypes::new(), ShardGroupId(1), &changed);
+            }
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! A compact binary encoding for stored cluster metadata and messages between nodes.
+//!
+//! - Integers are LEB128 varints. Signed integers are zigzag-encoded first.
+//! - Strings and byte arrays have a length prefix, and lists have a count prefix.
+//! - An option is the byte 0, or the byte 1 followed by the value.
+//! - An enum is a numeric tag.
+//!
+//! Decoding never panics and never allocates more than a small multiple of the input size.
+
+use std::sync::Arc;
+
+use super::id::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
+use super::time::TimeRange;
+use super::varint::{put_varint, take_varint, unzigzag, zigzag};
+
+/// A decoding error. The string names the item that was being read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Malformed(pub &'static str);
+
+/// A type with a binary encoding. `put` appends the encoding, and `take` decodes a value and advances the
+/// input.
+pub trait Coded: Sized {
+    fn put(&self, out: &mut Vec<u8>);
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed>;
+}
+
+/// Decodes one value. Fails if any bytes remain.
+pub fn whole<T: Coded>(mut bytes: &[u8]) -> Result<T, Malformed> {
+    let value = T::take(&mut bytes)?;
+    if bytes.is_empty() { Ok(value) } else { Err(Malformed("trailing bytes")) }
+}
+
+/// Encodes one value into a new buffer.
+pub fn bytes_of<T: Coded>(value: &T) -> Vec<u8> {
+    let mut out = Vec::new();
+    value.put(&mut out);
+    out
+}
+
+impl Coded for u64 {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, *self);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        take_varint(bytes).ok_or(Malformed("varint"))
+    }
+}
+
+impl Coded for u32 {
+    fn put(&self, out: &mut Vec<u8>) {
+        u64::from(*self).put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        u32::try_from(u64::take(bytes)?).map_err(|_| Malformed("number too large"))
+    }
+}
+
+impl Coded for i64 {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, zigzag(*self));
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        u64::take(bytes).map(unzigzag)
+    }
+}
+
+impl Coded for bool {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(*self));
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        match take_byte(bytes)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(Malformed("boolean")),
+        }
+    }
+}
+
+impl Coded for Vec<u8> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.len() as u64);
+        out.extend_from_slice(self);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let length = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("length"))?;
+        let (head, rest) = bytes.split_at_checked(length).ok_or(Malformed("length"))?;
+        *bytes = rest;
+        Ok(head.to_vec())
+    }
+}
+
+impl Coded for String {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.len() as u64);
+        out.extend_from_slice(self.as_bytes());
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        String::from_utf8(Vec::take(bytes)?).map_err(|_| Malformed("UTF-8 string"))
+    }
+}
+
+impl<T: Coded> Coded for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.is_some().put(out);
+        if let Some(value) = self {
+            value.put(out);
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(if bool::take(bytes)? { Some(T::take(bytes)?) } else { None })
+    }
+}
+
+/// Each item takes at least one byte, so a corrupt count cannot cause a large allocation.
+impl<T: Coded> Coded for Vec<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.len() as u64);
+        self.iter().for_each(|item| item.put(out));
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let count = u64::take(bytes)?;
+        if count > bytes.len() as u64 {
+            return Err(Malformed("count"));
+        }
+        (0..count).map(|_| T::take(bytes)).collect()
+    }
+}
+
+impl<A: Coded, B: Coded> Coded for (A, B) {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok((Coded::take(bytes)?, Coded::take(bytes)?))
+    }
+}
+
+impl<A: Coded, B: Coded, C: Coded> Coded for (A, B, C) {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
+        self.2.put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok((Coded::take(bytes)?, Coded::take(bytes)?, Coded::take(bytes)?))
+    }
+}
+
+impl<T: Coded> Coded for Arc<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        T::put(self, out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        T::take(bytes).map(Arc::new)
+    }
+}
+
+pub fn take_byte(bytes: &mut &[u8]) -> Result<u8, Malformed> {
+    let (byte, rest) = bytes.split_first().ok_or(Malformed("truncated"))?;
+    *bytes = rest;
+    Ok(*byte)
+}
+
+macro_rules! coded_id {
+    ($($id:ident),*) => {
+        $(impl Coded for $id {
+            fn put(&self, out: &mut Vec<u8>) {
+                self.0.put(out);
+            }
+
+            fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+                u64::take(bytes).map($id)
+            }
+        })*
+    };
+}
+
+/// Implements `BinaryCodec` for a struct by encoding the listed fields in order.
+#[macro_export]
+macro_rules! coded_struct {
+    ($type:ty { $($field:ident),* $(,)? }) => {
+        impl $crate::model::binary::Coded for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                $($crate::model::binary::Coded::put(&self.$field, out);)*
+            }
+
+            fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
+                $(let $field = $crate::model::binary::Coded::take(bytes)?;)*
+                Ok(Self { $($field),* })
+            }
+        }
+    };
+}
+
+/// Implements `BinaryCodec` for a fieldless enum, using the given one-byte tags.
+#[macro_export]
+macro_rules! coded_enum {
+    ($type:ident { $($number:literal => $variant:ident),* $(,)? }) => {
+        impl $crate::model::binary::Coded for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                out.push(match self { $($type::$variant => $number),* });
+            }
+
+            fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
+                match $crate::model::binary::take_byte(bytes)? {
+                    $($number => Ok($type::$variant),)*
+                    _ => Err($crate::model::binary::Malformed(stringify!($type))),
+                }
+            }
+        }
+    };
+}
+
+coded_id!(DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId);
+crate::coded_struct!(TimeRange { start, end });

@@ -1,0 +1,324 @@
+//! Checks that all values round-trip, and that corrupt input is either rejected or decodes to a consistent
+//! value.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::Error;
+use crate::model::binary::{bytes_of, whole};
+use crate::model::{ColumnData, ShardGroupId, ShardId, StringColumn, TagFilter, TimeRange, Value};
+
+fn name() -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(any::<u8>(), 0..4)
+}
+
+fn field_type() -> impl Strategy<Value = FieldType> {
+    (0u8..5).prop_map(|byte| FieldType::from_byte(byte).expect("a type"))
+}
+
+/// Excludes NaN, which is not equal to itself.
+fn value() -> impl Strategy<Value = Value> {
+    prop_oneof![
+        (-1e300f64..1e300).prop_map(Value::Float),
+        any::<i64>().prop_map(Value::Integer),
+        any::<u64>().prop_map(Value::Unsigned),
+        any::<bool>().prop_map(Value::Boolean),
+        name().prop_map(Value::String),
+    ]
+}
+
+fn column(rows: usize) -> impl Strategy<Value = Column> {
+    let absent = prop::collection::vec(prop::bool::weighted(0.2), rows);
+    (field_type(), prop::collection::vec(any::<i32>(), rows), absent, any::<bool>()).prop_map(
+        |(field_type, numbers, absent, is_dense)| {
+            let mut column = Column::empty(field_type);
+            for (number, is_absent) in numbers.into_iter().zip(absent) {
+                let value = match field_type {
+                    FieldType::Float => Value::Float(f64::from(number) / 3.0),
+                    FieldType::Integer => Value::Integer(number.into()),
+                    FieldType::Unsigned => Value::Unsigned(number.unsigned_abs().into()),
+                    FieldType::Boolean => Value::Boolean(number > 0),
+                    FieldType::String => Value::String(vec![b'x'; number as usize % 7]),
+                };
+                column.push((is_dense || !is_absent).then_some(&value));
+            }
+            column
+        },
+    )
+}
+
+fn rows_chunk() -> impl Strategy<Value = ScanChunk> {
+    (0usize..150, 1usize..4).prop_flat_map(|(rows, keys)| {
+        (
+            prop::collection::vec(name(), 0..3),
+            prop::collection::vec(any::<i64>(), rows),
+            prop::collection::vec(column(rows), 0..3),
+            prop::collection::vec(0..keys as u32, rows),
+            prop::collection::vec(name(), keys),
+        )
+            .prop_map(|(values, times, columns, series, series_keys)| ScanChunk::Rows {
+                group: ScanGroup { values },
+                times,
+                columns,
+                series,
+                series_keys,
+            })
+    })
+}
+
+fn partials_chunk() -> impl Strategy<Value = ScanChunk> {
+    (0usize..80).prop_flat_map(|rows| {
+        let partial = (column(rows), prop::collection::vec(any::<i64>(), rows), any::<[bool; 2]>());
+        let partial = partial.prop_map(|(values, times, [has_times, tied])| PartialColumn {
+            values,
+            times: if has_times { times } else { Vec::new() },
+            tied,
+        });
+        (prop::collection::vec(any::<i64>(), rows), prop::collection::vec(partial, 0..3)).prop_map(
+            |(windows, partials)| ScanChunk::Partials {
+                group: ScanGroup { values: Vec::new() },
+                windows,
+                partials,
+            },
+        )
+    })
+}
+
+fn expr() -> impl Strategy<Value = Expr> {
+    let leaf = prop_oneof![
+        name().prop_map(Expr::Field),
+        name().prop_map(Expr::Tag),
+        Just(Expr::Time),
+        value().prop_map(Expr::Literal),
+    ];
+    leaf.prop_recursive(6, 40, 3, |inner| {
+        let op = (0u8..16).prop_map(|number| whole::<BinaryOp>(&[number]).expect("an operator"));
+        prop_oneof![
+            (op, inner.clone(), inner.clone()).prop_map(|(op, left, right)| Expr::Binary {
+                op,
+                left: Box::new(left),
+                right: Box::new(right)
+            }),
+            (inner.clone(), any::<bool>()).prop_map(|(left, negated)| Expr::Matches {
+                left: Box::new(left),
+                pattern: "a+".to_owned(),
+                negated
+            }),
+            prop::collection::vec(inner, 0..3)
+                .prop_map(|arguments| Expr::Call { name: "abs".to_owned(), arguments }),
+        ]
+    })
+}
+
+fn output() -> impl Strategy<Value = ScanOutput> {
+    let kind = (0u8..6).prop_map(|number| whole::<PartialKind>(&[number]).expect("a kind"));
+    let call = (0usize..300, kind).prop_map(|(column, kind)| PartialCall { column, kind });
+    let window = prop::option::of((any::<i64>(), any::<i64>()))
+        .prop_map(|window| window.map(|(every, offset)| Window { every, offset }));
+    prop_oneof![
+        (any::<u64>(), any::<bool>()).prop_map(|(limit, ahead)| ScanOutput::Rows { limit, ahead }),
+        (window, prop::collection::vec(call, 0..3))
+            .prop_map(|(window, calls)| ScanOutput::Partials { window, calls }),
+    ]
+}
+
+fn scan_request() -> impl Strategy<Value = ScanRequest> {
+    let column = prop_oneof![
+        (name(), field_type(), any::<bool>()).prop_map(|(name, as_type, cast)| ScanColumn::Field {
+            name,
+            as_type,
+            cast
+        }),
+        name().prop_map(|name| ScanColumn::Tag { name }),
+    ];
+    let filter = (name(), name()).prop_map(|(name, value)| TagFilter::Equal { name, value });
+    let shard = any::<(u64, u64)>()
+        .prop_map(|(shard, group)| ShardRef { shard: ShardId(shard), group: ShardGroupId(group) });
+    (
+        (prop::collection::vec(shard, 0..5), name(), any::<(i64, i64)>(), prop::option::of(filter)),
+        (prop::option::of(expr()), prop::collection::vec(column, 0..3), prop::collection::vec(name(), 0..3)),
+        (any::<bool>(), output(), any::<(u64, u64)>()),
+    )
+        .prop_map(|((shards, measurement, time, series), (rows, columns, dimensions), rest)| {
+            ScanRequest {
+                shards,
+                measurement,
+                time: TimeRange::new(time.0, time.1),
+                series,
+                rows,
+                columns,
+                dimensions,
+                descending: rest.0,
+                output: rest.1,
+                budget_bytes: rest.2.0,
+                series_max: rest.2.1,
+            }
+        })
+}
+
+#[track_caller]
+fn comes_back<T: Coded + PartialEq + std::fmt::Debug>(value: &T) {
+    let bytes = bytes_of(value);
+    assert_eq!(whole::<T>(&bytes).as_ref(), Ok(value));
+    for end in 0..bytes.len().min(64) {
+        assert!(whole::<T>(&bytes[..end]).is_err(), "truncated at {end}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn chunks_come_back(chunk in prop_oneof![rows_chunk(), partials_chunk()]) {
+        comes_back(&chunk);
+    }
+
+    #[test]
+    fn requests_come_back(request in scan_request()) {
+        comes_back(&request);
+    }
+
+    #[test]
+    fn altered_chunks_fit_together_or_are_refused(
+        chunk in prop_oneof![rows_chunk(), partials_chunk()],
+        changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
+    ) {
+        let mut bytes = bytes_of(&chunk);
+        for (at, byte) in changes {
+            let at = at.index(bytes.len());
+            bytes[at] = byte;
+        }
+        if let Ok(chunk) = whole::<ScanChunk>(&bytes) {
+            look_at_everything(&chunk);
+        }
+    }
+}
+
+/// Accesses every row of every column, as a merge would.
+fn look_at_everything(chunk: &ScanChunk) {
+    let each = |column: &Column, rows: usize| {
+        let present = column.present.as_ref().map_or(rows, |bits| bits.count());
+        assert_eq!((0..rows).filter(|row| column.get(*row).is_some()).count(), present);
+    };
+    match chunk {
+        ScanChunk::Rows { times, columns, series, series_keys, .. } => {
+            columns.iter().for_each(|column| each(column, times.len()));
+            assert!(
+                series.len() == times.len() && series.iter().all(|at| (*at as usize) < series_keys.len())
+            );
+        }
+        ScanChunk::Partials { windows, partials, .. } => {
+            partials.iter().for_each(|partial| each(&partial.values, windows.len()));
+        }
+    }
+}
+
+#[test]
+fn questions_about_what_exists_and_their_answers_come_back() {
+    for what in [
+        CatalogKind::Measurements,
+        CatalogKind::Schema,
+        CatalogKind::Series,
+        CatalogKind::TagValues { keys: vec![b"host".to_vec()] },
+        CatalogKind::Cost,
+        CatalogKind::FirstSeries { order: SeriesOrder::Tags, rows: None },
+        CatalogKind::FirstSeries {
+            order: SeriesOrder::TagSets(vec![b"host".to_vec()]),
+            rows: Some(Expr::Tag(b"host".to_vec())),
+        },
+    ] {
+        comes_back(&CatalogRequest {
+            shards: vec![ShardRef { shard: ShardId(3), group: ShardGroupId(2) }],
+            measurements: Some(vec![b"cpu".to_vec()]),
+            time: TimeRange::ALL,
+            series: Some(TagFilter::Constant(true)),
+            what,
+            limit: 7,
+            budget_bytes: 1 << 40,
+        });
+    }
+    let schema = MeasurementSchema {
+        measurement: b"cpu".to_vec(),
+        fields: vec![(b"v".to_vec(), FieldType::Float)],
+        tag_keys: vec![b"host".to_vec()],
+    };
+    for reply in [
+        CatalogReply::Measurements(vec![b"cpu".to_vec()]),
+        CatalogReply::Schema(vec![schema]),
+        CatalogReply::Series(vec![b"cpu,host=a".to_vec()]),
+        CatalogReply::TagValues(vec![(b"cpu".to_vec(), b"host".to_vec(), b"a".to_vec())]),
+        CatalogReply::Cost(ScanCost { shards: 1, series: 2, block_bytes: 3, ..ScanCost::default() }),
+    ] {
+        comes_back(&reply);
+    }
+}
+
+#[test]
+fn errors_come_back_with_their_facts() {
+    for error in [
+        Error::Corrupted { file: "f".to_owned(), offset: 7, what: "a block".to_owned() },
+        Error::Io { operation: "read".into(), path: "p".to_owned(), errno: 5 },
+        Error::ReadOnly { reason: "r".to_owned() },
+        Error::DiskFull { free_bytes: 9 },
+        Error::Full { what: "query pool".into() },
+        Error::Limit { name: "max-select-series".into(), wanted: 6, max: 5 },
+        Error::Budget { wanted: 6, max: 5 },
+        Error::Cancelled,
+        Error::Closed,
+        Error::Invalid("no".to_owned()),
+    ] {
+        comes_back(&error);
+    }
+}
+
+#[test]
+fn texts_beyond_their_bytes_and_expressions_without_end_are_refused() {
+    let texts = |ends: Vec<u32>| Column {
+        data: ColumnData::String(StringColumn { ends, bytes: b"ab".to_vec() }),
+        present: None,
+    };
+    comes_back(&texts(vec![0, 2]));
+    for ends in [vec![2, 1], vec![1, 3]] {
+        assert!(whole::<Column>(&bytes_of(&texts(ends))).is_err());
+    }
+    // Each byte starts another nested `Expr::Matches`.
+    assert_eq!(whole::<Expr>(&[5; 100_000]), Err(Malformed("expression too deep")));
+    assert!(
+        whole::<Column>(&[0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f, 0]).is_err(),
+        "a row count larger than the input must be rejected"
+    );
+}
+
+#[test]
+fn a_chunk_of_other_columns_is_no_answer() {
+    let request = ScanRequest {
+        shards: Vec::new(),
+        measurement: Vec::new(),
+        time: TimeRange::ALL,
+        series: None,
+        rows: None,
+        columns: vec![ScanColumn::Field { name: b"v".to_vec(), as_type: FieldType::Float, cast: false }],
+        dimensions: Vec::new(),
+        descending: false,
+        output: ScanOutput::Rows { limit: 0, ahead: false },
+        budget_bytes: 0,
+        series_max: 0,
+    };
+    let rows = |columns: Vec<Column>| ScanChunk::Rows {
+        group: ScanGroup { values: Vec::new() },
+        times: vec![1],
+        columns,
+        series: vec![0],
+        series_keys: vec![Vec::new()],
+    };
+    assert!(rows(vec![Column::of(&Value::Float(1.0))]).answers(&request));
+    assert!(!rows(vec![Column::of(&Value::Integer(1))]).answers(&request));
+    assert!(!rows(Vec::new()).answers(&request));
+    let calls = vec![PartialCall { column: 0, kind: PartialKind::Max }];
+    let folded = ScanRequest { output: ScanOutput::Partials { window: None, calls }, ..request };
+    let partial = |times| ScanChunk::Partials {
+        group: ScanGroup { values: Vec::new() },
+        windows: vec![0],
+        partials: vec![PartialColumn { values: Column::of(&Value::Float(1.0)), times, tied: false }],
+    };
+    assert!(partial(vec![5]).answers(&folded) && !partial(Vec::new()).answers(&folded));
+    assert!(!rows(vec![Column::of(&Value::Float(1.0))]).answers(&folded));
+}

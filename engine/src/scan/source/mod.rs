@@ -1,0 +1,645 @@
+//! The sources that a scan reads, and their series and blocks.
+//!
+//! This is the only module of the read path that accesses files and caches directly. A *source* is a file or
+//! a shard's cache. Sources are numbered shard by shard, oldest first within a shard, so the source with the
+//! higher number wins for equal timestamps.
+
+mod cached;
+mod remaining;
+mod series;
+
+use std::cell::OnceCell;
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use hashbrown::HashMap;
+
+use self::series::{Feed, Twin};
+use super::select::matching_positions;
+use crate::compact::file::ShardFile;
+use crate::compact::tombstone::{Mask, Tombstone, masks};
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::index::active::SeriesPosition;
+use crate::index::tag_filter::TagMatcher;
+use crate::model::{Column, Field, FieldType, Rows, TagFilter, TimeRange, Value, versions};
+use crate::shard::{CacheView, ShardView};
+use crate::task::yield_budget::Pace;
+use crate::tsm::{BlockEntry, ColumnSummary, FieldId, KeySet, Statistics, TsmReader, UnlistedBlocks, Wanted};
+
+pub use self::series::SeriesStream;
+
+/// Returns the deletes that apply to a series in one file, given the series key.
+pub type Masks = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;
+
+/// The sources of one shard. Cheap to clone.
+pub struct ShardSources<D: Disk> {
+    /// Oldest first.
+    pub files: Vec<FileSource<D>>,
+    /// Newer than all files.
+    pub cache: CacheView,
+}
+
+/// A file of a shard.
+pub struct FileSource<D: Disk> {
+    pub reader: TsmReader<D>,
+    /// `None` if the file has no tombstones.
+    pub masks: Option<Masks>,
+    /// Prevents the file from being removed while it is read.
+    pub held: Option<Rc<ShardFile<D>>>,
+}
+
+impl<D: Disk> Clone for ShardSources<D> {
+    fn clone(&self) -> Self {
+        Self { files: self.files.clone(), cache: self.cache.clone() }
+    }
+}
+
+impl<D: Disk> Clone for FileSource<D> {
+    fn clone(&self) -> Self {
+        Self { reader: self.reader.clone(), masks: self.masks.clone(), held: self.held.clone() }
+    }
+}
+
+impl<D: Disk> ShardSources<D> {
+    /// Creates sources from files only, which must be ordered oldest first.
+    pub fn of_files(files: Vec<FileSource<D>>) -> Self {
+        Self { files, cache: CacheView::new() }
+    }
+
+    /// Returns the sources of these shards, opening the files that overlap `time`.
+    pub async fn open_all(views: Vec<ShardView<D>>, time: TimeRange) -> Result<Vec<Self>> {
+        let mut shards = Vec::with_capacity(views.len());
+        for view in views {
+            let mut files = Vec::with_capacity(view.files.len());
+            for file in view.files.iter().filter(|file| file.time_range().overlaps(&time)) {
+                let id = file.entry.id;
+                let masking: Vec<Rc<Tombstone>> =
+                    view.tombstones.iter().filter(|tombstone| tombstone.masks_file(id)).cloned().collect();
+                let reader = file.reader().await?;
+                let meta = *reader.meta();
+                let masks: Option<Masks> = (!masking.is_empty()).then(|| {
+                    Rc::new(move |key: &[u8]| {
+                        masks(&masking, id, key).map(|mask| mask.in_file(&meta)).collect()
+                    }) as Masks
+                });
+                files.push(FileSource { reader, masks, held: Some(file.clone()) });
+            }
+            shards.push(Self { files, cache: view.cache });
+        }
+        Ok(shards)
+    }
+}
+
+impl<D: Disk> FileSource<D> {
+    /// Returns a range that contains all of the file's timestamps.
+    pub fn span(&self) -> TimeRange {
+        file_span(&self.reader)
+    }
+
+    fn masks_of(&self, key: &[u8]) -> Vec<Mask> {
+        self.masks.as_ref().map_or_else(Vec::new, |masks| masks(key))
+    }
+}
+
+/// A series in one source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Occurrence {
+    pub source: u32,
+    /// The series' position in the source.
+    pub position: u32,
+}
+
+/// A series and its location in each source, oldest source first.
+#[derive(Debug, Clone)]
+pub struct FoundSeries {
+    /// The canonical series key.
+    pub key: Vec<u8>,
+    pub occurrences: Vec<Found>,
+}
+
+/// The location of a series in one source.
+#[derive(Debug, Clone)]
+pub struct Found {
+    pub occurrence: Occurrence,
+    /// The series' block index, if the lookup returned it. Otherwise it is looked up when needed.
+    pub blocks: Option<UnlistedBlocks>,
+}
+
+impl FoundSeries {
+    /// Returns the memory usage in bytes.
+    pub fn bytes(&self) -> usize {
+        self.key.len() + 64 + size_of::<Found>() * self.occurrences.len() + self.blocks_bytes()
+    }
+
+    /// Returns the part of [`bytes`](Self::bytes) that [`drop_blocks`](Self::drop_blocks) frees.
+    pub fn blocks_bytes(&self) -> usize {
+        self.occurrences.iter().filter_map(|found| found.blocks.as_ref()).map(UnlistedBlocks::bytes).sum()
+    }
+
+    /// Drops the block indexes. They are looked up again when needed.
+    pub fn forget_blocks(&mut self) {
+        self.occurrences.iter_mut().for_each(|found| found.blocks = None);
+    }
+}
+
+/// A block of one series in one source that has been listed but not yet read.
+#[derive(Debug, Clone)]
+pub struct Block {
+    pub time_min: i64,
+    pub time_max: i64,
+    pub rows: usize,
+    source: u32,
+    body: Body,
+}
+
+#[derive(Debug, Clone)]
+enum Body {
+    /// Cache rows that were copied when the block was listed.
+    Cached(Rc<Rows>),
+    /// Cache rows within the block's time range, which are copied only when the block is read.
+    CachedRest { position: SeriesPosition },
+    File {
+        /// The listed blocks of the occurrence. This block is at index `at`, and those before `end` will also
+        /// be needed.
+        entries: Rc<[BlockEntry]>,
+        at: u32,
+        end: u32,
+        /// Sorted by field.
+        summaries: OnceCell<Rc<[ColumnSummary]>>,
+    },
+}
+
+/// A hint that the caller reads `rows` rows from one end of the series first, and may then stop.
+#[derive(Debug, Clone, Copy)]
+pub struct First {
+    pub rows: usize,
+    pub descending: bool,
+}
+
+/// The blocks of an occurrence in time order, and the deletes that apply to its source.
+#[derive(Default)]
+pub struct Listed {
+    pub blocks: Vec<Block>,
+    /// The time range of the blocks that were not listed. They follow the listed blocks in the scan
+    /// direction.
+    pub older: Option<TimeRange>,
+    pub removed: Vec<Mask>,
+}
+
+/// Statistics of one column of a block, available without reading the block. A statistic is `None` if the
+/// source does not store it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ColumnFacts {
+    pub field_type: FieldType,
+    /// The number of rows that have a value.
+    pub count: usize,
+    pub min: Option<Value>,
+    pub max: Option<Value>,
+    pub sum: Option<Value>,
+    pub first: Option<Value>,
+    pub last: Option<Value>,
+}
+
+/// Which blocks of each series the caller expects to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reads {
+    /// All blocks.
+    Everything,
+    /// Usually only the oldest blocks, or none at all.
+    Oldest,
+    Newest,
+}
+
+/// Approximate cost in nanoseconds of indexing one field of a file.
+const FIELD_NS: u64 = 150;
+
+/// Approximate cost in nanoseconds of listing one block.
+const LISTED_NS: u64 = 100;
+
+/// Approximate cost in nanoseconds of reading one column of a block. Each value adds one nanosecond.
+const COLUMN_READ_NS: u64 = 60;
+
+/// Approximate cost in nanoseconds of skipping to the newest blocks in an index page.
+const NEWEST_LISTED_NS: u64 = 2_000;
+
+/// The files and caches that one scan reads. See the module documentation.
+pub struct Sources<D: Disk> {
+    measurement: Vec<u8>,
+    list: Vec<Source<D>>,
+    /// True if any file stores row versions, which resolve conflicts between rows with equal timestamps.
+    has_versions: bool,
+    pub pace: Pace,
+}
+
+enum Source<D: Disk> {
+    File {
+        file: FileSource<D>,
+        /// Maps each field name of the measurement to its IDs. Most fields have only one.
+        fields: HashMap<Vec<u8>, Vec<FieldId>>,
+        names: HashMap<FieldId, Vec<u8>>,
+    },
+    Cache(CacheView),
+}
+
+impl<D: Disk> Sources<D> {
+    /// Opens the sources that may have rows of the measurement within `time`.
+    pub async fn open(shards: Vec<ShardSources<D>>, measurement: &[u8], time: TimeRange) -> Result<Self> {
+        let (mut list, pace) = (Vec::new(), Pace::new());
+        for shard in shards {
+            for file in shard.files {
+                if !file.span().overlaps(&time) {
+                    continue;
+                }
+                let schema = file.reader.schema().await?;
+                if schema.measurement(measurement).is_none() {
+                    continue;
+                }
+                let mut fields: HashMap<Vec<u8>, Vec<FieldId>> = HashMap::new();
+                let mut names = HashMap::new();
+                for (number, name, _) in schema.columns_of(measurement) {
+                    fields.entry(name.to_vec()).or_default().push(number);
+                    names.insert(number, name.to_vec());
+                    pace.spent(FIELD_NS).await;
+                }
+                list.push(Source::File { file, fields, names });
+            }
+            if !shard.cache.is_empty() && shard.cache.time_range().overlaps(&time) {
+                list.push(Source::Cache(shard.cache));
+            }
+        }
+        let has_versions = list.iter().any(|source| match source {
+            Source::File { file, .. } => file.reader.meta().has_versions,
+            Source::Cache(_) => false,
+        });
+        Ok(Self { measurement: measurement.to_vec(), list, has_versions, pace })
+    }
+
+    /// Returns a stream of the measurement's series that match the filter, in key order.
+    pub async fn series(&self, filter: Option<&TagFilter>, reads: Reads) -> Result<SeriesStream<D>> {
+        let matcher = TagMatcher::optional(filter)?;
+        let mut feeds: Vec<Feed<D>> = self.list.iter().map(|_| Feed::End).collect();
+        let mut twins: Vec<Vec<Twin>> = vec![Vec::new(); self.list.len()];
+        // The files whose keys are scanned, and their key sets.
+        let mut walked: Vec<(usize, KeySet)> = Vec::new();
+        for at in self.in_order_of(reads) {
+            let file = match &self.list[at] {
+                Source::Cache(cache) => {
+                    let sorted = cache.sorted(&self.pace).await;
+                    let positions = cache.of_measurement(&sorted, &self.measurement);
+                    feeds[at] = Feed::Cache { positions, next: 0 };
+                    continue;
+                }
+                Source::File { file, .. } => file,
+            };
+            let set = file.reader.key_set(&self.measurement);
+            if let Some(set) = set
+                && let Some((other, other_set)) = walked.iter().find(|(_, other)| other.equals(&set))
+            {
+                let twin = Twin { source: at as u32, first: set.first, walked_first: other_set.first };
+                twins[*other].push(twin);
+                continue;
+            }
+            feeds[at] = match matching_positions(&file.reader, &self.measurement, filter, &self.pace).await? {
+                None => Feed::all_of(file, &self.measurement, set),
+                Some(positions) => Feed::Chosen { positions, next: 0, keys: VecDeque::new() },
+            };
+            // Scanning the keys also finds the blocks. If all blocks are needed, scanning each file is
+            // cheaper than one lookup per series, so the file gets no mirrors.
+            if let Some(set) = set
+                && (reads != Reads::Everything || matches!(feeds[at], Feed::Chosen { .. }))
+            {
+                walked.push((at, set));
+            }
+        }
+        SeriesStream::begin(self, feeds, twins, matcher).await
+    }
+
+    /// Returns the source indexes, starting with the sources that will be read first.
+    fn in_order_of(&self, reads: Reads) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.list.len()).collect();
+        if reads == Reads::Newest {
+            order.sort_by_key(|&at| match &self.list[at] {
+                Source::File { file, .. } => Reverse(file.span().end),
+                Source::Cache(_) => Reverse(i64::MAX),
+            });
+        }
+        order
+    }
+
+    /// Returns a range that contains all rows of the occurrence.
+    pub fn span(&self, occurrence: Occurrence) -> TimeRange {
+        match &self.list[occurrence.source as usize] {
+            Source::Cache(cache) => cache.time_range(),
+            Source::File { file, .. } => file.span(),
+        }
+    }
+
+    /// Lists the blocks of an occurrence that overlap `time`. Blocks beyond the rows in `hint` may be
+    /// omitted.
+    pub async fn list(
+        &self,
+        found: &Found,
+        key: &[u8],
+        wanted: &[Vec<u8>],
+        time: TimeRange,
+        hint: Option<First>,
+    ) -> Result<Listed> {
+        let Occurrence { source, position } = found.occurrence;
+        match &self.list[source as usize] {
+            Source::Cache(cache) => Ok(self.list_cached(cache, found.occurrence, wanted, time, hint).await),
+            Source::File { file, .. } => {
+                let newest = hint.filter(|hint| hint.descending).map(|hint| hint.rows);
+                let mut older = None;
+                let found: Rc<[BlockEntry]> = match (&found.blocks, newest) {
+                    (Some(unlisted), Some(rows)) => {
+                        let newest = file.reader.list_newest(unlisted, time, rows).await?;
+                        self.pace.spent(NEWEST_LISTED_NS).await;
+                        older = newest.older;
+                        newest.blocks.into()
+                    }
+                    (Some(unlisted), None) => {
+                        let blocks = file.reader.list(unlisted, time).await?;
+                        self.pace.spent(LISTED_NS * blocks.len() as u64).await;
+                        blocks.into()
+                    }
+                    (None, _) => {
+                        self.pace.spent(5_000).await;
+                        let series = file.reader.series_at(position, time).await?;
+                        series.map(|series| series.blocks.into()).unwrap_or_default()
+                    }
+                };
+                let first = found.iter().position(|entry| entry.overlaps(&time)).unwrap_or(found.len());
+                let end =
+                    found.iter().rposition(|entry| entry.overlaps(&time)).map_or(first, |last| last + 1);
+                let blocks = (first..end)
+                    .map(|at| Block {
+                        time_min: found[at].min_time,
+                        time_max: found[at].max_time,
+                        rows: found[at].rows as usize,
+                        source,
+                        body: Body::File {
+                            entries: found.clone(),
+                            at: at as u32,
+                            end: end as u32,
+                            summaries: OnceCell::new(),
+                        },
+                    })
+                    .collect();
+                Ok(Listed { blocks, older, removed: file.masks_of(key) })
+            }
+        }
+    }
+
+    /// Returns the statistics of a column of an unread block. Returns `None` if they are unavailable, and
+    /// `Some(None)` if the block does not have the column.
+    pub fn facts(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnFacts>> {
+        let (Body::File { entries, at, summaries, .. }, Source::File { file, fields, .. }) =
+            (&block.body, &self.list[block.source as usize])
+        else {
+            return None;
+        };
+        let entry = &entries[*at as usize];
+        let Some(numbers) = fields.get(field) else { return Some(None) };
+        let summaries = match summaries.get() {
+            Some(summaries) => summaries,
+            None => {
+                // On corruption, the caller falls back to reading the block, which reports the error.
+                let mut made = file.reader.summaries(entry).ok()?;
+                made.sort_by_key(|summary| summary.field);
+                summaries.get_or_init(|| made.into())
+            }
+        };
+        let mut found = numbers.iter().flat_map(|number| {
+            let first = summaries.partition_point(|summary| summary.field < *number);
+            summaries[first..].iter().take_while(move |summary| summary.field == *number)
+        });
+        let Some(summary) = found.next() else { return Some(None) };
+        // If the field has several types in this block, the rows must be read.
+        if found.next().is_some() { None } else { Some(Some(ColumnFacts::of(summary))) }
+    }
+
+    /// Returns the first or last value of a column of an unread file block, provided that every row has a
+    /// value. Returns `None` if the statistics are insufficient, and `Some(None)` if the block does not have
+    /// the column.
+    pub fn edge_value(&self, block: &Block, field: &[u8], is_last: bool) -> Option<Option<Value>> {
+        let Some(facts) = self.facts(block, field)? else { return Some(None) };
+        if facts.count != block.rows {
+            return None;
+        }
+        Some(Some(if is_last { facts.last } else { facts.first }?))
+    }
+
+    /// Returns the first or last row of a block whose rows were already copied from the cache.
+    pub fn cached_edge(&self, block: &Block, is_last: bool) -> Option<Rows> {
+        let Body::Cached(rows) = &block.body else { return None };
+        let at = if is_last { rows.len().checked_sub(1)? } else { 0 };
+        Some(rows.part(at, at + 1))
+    }
+
+    /// Returns the first or last row of a block without reading it, or `None` if that is not possible.
+    pub fn edge(&self, block: &Block, wanted: &[Vec<u8>], is_last: bool) -> Option<Rows> {
+        if let Some(row) = self.cached_edge(block, is_last) {
+            return Some(row);
+        }
+        let time = if is_last { block.time_max } else { block.time_min };
+        let mut rows = Rows { times: vec![time], fields: Vec::new(), columns: Vec::new() };
+        for name in wanted {
+            let Some(value) = self.edge_value(block, name, is_last)? else { continue };
+            rows.fields.push(Field { name: name.clone(), field_type: value.field_type() });
+            rows.columns.push(Column::of(&value));
+        }
+        (!rows.fields.is_empty()).then_some(rows)
+    }
+
+    /// Returns the minimum and maximum of a block's column as floats, for pruning. Returns `None` if they are
+    /// unknown or inexact, as for integers beyond 2^53.
+    pub fn bounds(&self, block: &Block, field: &[u8]) -> Option<(f64, f64)> {
+        let facts = self.facts(block, field)??;
+        let exact = |value: Value| match value {
+            Value::Float(value) => Some(value),
+            Value::Integer(value) if value.unsigned_abs() < 1 << 53 => Some(value as f64),
+            Value::Unsigned(value) if value < 1 << 53 => Some(value as f64),
+            _ => None,
+        };
+        Some((exact(facts.min?)?, exact(facts.max?)?))
+    }
+
+    /// Reads the given fields of a block.
+    pub async fn read(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
+        let rows = self.read_at_once(block, wanted).await?;
+        self.pace.spent((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1)).await;
+        Ok(rows)
+    }
+
+    /// Reads a block that will be merged with others. Unlike [`read`](Self::read), this includes the row
+    /// versions if any source has them.
+    pub async fn read_to_merge(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
+        if !self.has_versions {
+            return self.read(block, wanted).await;
+        }
+        let mut rows = self.read(block, &[wanted, &versions::names_for(wanted)].concat()).await?;
+        if let Source::File { file, .. } = &self.list[block.source as usize] {
+            rows.count_as(file.held.as_ref().map_or((0, 0), |held| held.entry.floor));
+        }
+        Ok(rows)
+    }
+
+    async fn read_at_once(&self, block: &Block, wanted: &[Vec<u8>]) -> Result<Rows> {
+        match (&block.body, &self.list[block.source as usize]) {
+            (Body::Cached(rows), _) => Ok(Rows::clone(rows)),
+            (Body::CachedRest { position }, Source::Cache(cache)) => {
+                let time = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
+                let part = self.part_of_cache(time, wanted);
+                let rows = cache.read(*position, part, &self.pace).await.unwrap_or_default();
+                self.pace.spent(500 + 20 * (rows.len() * (rows.fields.len() + 1)) as u64).await;
+                Ok(rows)
+            }
+            (Body::File { entries, at, end, .. }, Source::File { file, fields, names }) => {
+                let mut numbers: Vec<FieldId> =
+                    wanted.iter().filter_map(|name| fields.get(name)).flatten().copied().collect();
+                numbers.sort_unstable();
+                let blocks = &entries[*at as usize..*end as usize];
+                let read = file.reader.read_first(blocks, Wanted::Fields(&numbers)).await?;
+                self.pace.spent(COLUMN_READ_NS * read.columns.len() as u64).await;
+                let mut rows = Rows { times: read.times, fields: Vec::new(), columns: Vec::new() };
+                for (number, column) in read.columns {
+                    let Some(name) = names.get(&number) else { continue };
+                    rows.fields.push(Field { name: name.clone(), field_type: column.field_type() });
+                    rows.columns.push(column);
+                }
+                Ok(rows)
+            }
+            (Body::File { .. }, Source::Cache(_)) | (Body::CachedRest { .. }, Source::File { .. }) => {
+                Ok(Rows::default())
+            }
+        }
+    }
+
+    pub fn file_count(&self) -> u64 {
+        self.list.iter().filter(|source| matches!(source, Source::File { .. })).count() as u64
+    }
+
+    /// Returns whether any file has tombstones.
+    pub fn has_masks(&self) -> bool {
+        self.list.iter().any(|source| matches!(source, Source::File { file, .. } if file.masks.is_some()))
+    }
+
+    /// Returns the number of rows that a series has in caches.
+    pub fn cached_rows(&self, series: &FoundSeries) -> u64 {
+        let rows =
+            series.occurrences.iter().map(|found| match &self.list[found.occurrence.source as usize] {
+                Source::Cache(cache) => cache.row_count(found.occurrence.position) as u64,
+                Source::File { .. } => 0,
+            });
+        rows.sum()
+    }
+
+    /// Returns the number and total size of the series' blocks within `time`, for each file that has the
+    /// series.
+    pub async fn file_blocks(&self, series: &FoundSeries, time: TimeRange) -> Result<Vec<(u64, u64)>> {
+        let mut counts = Vec::new();
+        for found in &series.occurrences {
+            if let Source::File { .. } = &self.list[found.occurrence.source as usize] {
+                let blocks = self.list(found, &series.key, &[], time, None).await?.blocks;
+                counts.push((blocks.len() as u64, blocks.iter().map(Block::file_bytes).sum()));
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Calls `each` with the key of every series of the measurement that has rows in a cache.
+    pub async fn each_cached_key(&self, mut each: impl FnMut(&[u8])) {
+        for source in &self.list {
+            let Source::Cache(cache) = source else { continue };
+            let sorted = cache.sorted(&self.pace).await;
+            for position in cache.of_measurement(&sorted, &self.measurement) {
+                if cache.row_count(position) > 0 {
+                    cache.with_key(position, &mut each);
+                }
+                self.pace.spent(200).await;
+            }
+        }
+    }
+
+    /// Returns up to `max` of the smallest values of a tag key from each file. The result is not sorted
+    /// across files.
+    pub async fn tag_values_of_files(&self, key: &[u8], max: usize) -> Result<Vec<Vec<u8>>> {
+        let mut values = Vec::new();
+        for source in &self.list {
+            let Source::File { file, .. } = source else { continue };
+            let mut found = file.reader.tag_values(&self.measurement, key).await?;
+            let mut count = 0;
+            while count < max
+                && let Some(value) = found.next().await?
+            {
+                values.push(value.to_vec());
+                count += 1;
+                self.pace.spent(100).await;
+            }
+        }
+        Ok(values)
+    }
+}
+
+impl Block {
+    /// Returns the block's rows if they are already in memory, or else the block itself.
+    pub fn into_rows(self) -> std::result::Result<Rows, Self> {
+        match self.body {
+            Body::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
+            body => Err(Self { body, ..self }),
+        }
+    }
+
+    /// Returns the size of the block on disk, or 0 for a cache block.
+    pub fn file_bytes(&self) -> u64 {
+        match &self.body {
+            Body::Cached(_) | Body::CachedRest { .. } => 0,
+            Body::File { entries, at, .. } => entries[*at as usize].data_length,
+        }
+    }
+}
+
+fn file_span<D: Disk>(reader: &TsmReader<D>) -> TimeRange {
+    let meta = reader.meta();
+    TimeRange::new(meta.min_time, meta.max_time.saturating_add(1))
+}
+
+impl ColumnFacts {
+    fn of(summary: &ColumnSummary) -> Self {
+        let mut facts = Self {
+            field_type: summary.field_type,
+            count: summary.count as usize,
+            min: None,
+            max: None,
+            sum: None,
+            first: None,
+            last: None,
+        };
+        macro_rules! fill {
+            ($extent:expr, $value:expr) => {{
+                facts.min = Some($value($extent.min));
+                facts.max = Some($value($extent.max));
+                facts.sum = Some($value($extent.sum));
+                facts.first = Some($value($extent.first));
+                facts.last = Some($value($extent.last));
+            }};
+        }
+        match &summary.statistics {
+            Some(Statistics::Float(extent)) => fill!(extent, Value::Float),
+            Some(Statistics::Integer(extent)) => fill!(extent, Value::Integer),
+            Some(Statistics::Unsigned(extent)) => fill!(extent, Value::Unsigned),
+            Some(Statistics::Boolean(extent)) => {
+                fill!(extent, Value::Boolean);
+                facts.sum = None;
+            }
+            None => {}
+        }
+        facts
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+#[allow(clippy::unwrap_used, reason = "a test may panic")]
+mod tests;

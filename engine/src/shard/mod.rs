@@ -1,0 +1,582 @@
+//! A shard on its owning core: the index of active series, the cache generations, and the TSM files.
+//!
+//! All reads go through [`Shard::view`]. A [`ShardView`] stays consistent while it is held. Files that a
+//! compaction replaces remain readable, and rows that a snapshot writes to a file remain in the view's
+//! caches. Later writes may be visible for some series and not for others, but a row is never partly visible.
+//!
+//! From oldest to newest, the sources are the files in manifest order and then the cache. For equal
+//! timestamps, the field from the later source wins, unless the rows have versions (see `store/versions.rs`).
+//!
+//! A delete removes rows from the cache before it returns. Rows in files are masked by tombstones, and
+//! [`ShardView::masks`] returns the deleted ranges of a series in a file.
+
+mod cache_view;
+mod directory;
+mod reorder_buffer;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use self::directory::remove_leftovers;
+use self::reorder_buffer::{Placed, ReorderBuffer};
+use crate::cache::{Entered, Inserted, Places};
+use crate::compact::file::{ShardFile, file_name};
+use crate::compact::manifest::Manifest;
+use crate::compact::plan::FileFacts;
+use crate::compact::tombstone::{Mask, Tombstone, masks};
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::limits::COMPACTION_FILES_MAX;
+use crate::model::{Batch, ShardGroupId, ShardId, ShardRef, Version};
+use crate::stats::ShardWrites;
+use crate::task::notify::Gate;
+use crate::tsm::BlockCache;
+
+pub use self::cache_view::CacheView;
+pub(crate) use self::directory::remove_directory;
+
+/// The index is shrunk only if the hot generation has at most this many series, because they are moved
+/// without yielding.
+const MOVED_SERIES_MAX: u64 = 20_000;
+
+/// A shard owned by this core.
+pub struct Shard<D: Disk> {
+    pub(crate) id: ShardId,
+    pub(crate) group: ShardGroupId,
+    pub(crate) folder: String,
+    /// Excludes the batches in `reorder_buffer`.
+    cache: RefCell<CacheView>,
+    held: RefCell<ReorderBuffer>,
+    /// Pairs of WAL ID and the last sequence number applied to the hot and to the sealed generation.
+    hot_through: RefCell<Vec<(u64, u64)>>,
+    sealed_through: RefCell<Vec<(u64, u64)>>,
+    /// Loaded on first use.
+    files: RefCell<Option<FileSet<D>>>,
+    /// Paths of orphaned files that were renamed when `files` was loaded and have not been reported yet.
+    pub(crate) orphans: RefCell<Vec<String>>,
+    /// True if `files` has tombstones that are not in the on-disk manifest yet.
+    is_ahead: Cell<bool>,
+    /// True if a view has been requested since startup.
+    is_read: Cell<bool>,
+    reading: Gate,
+    /// One bit per recent batch, set if it arrived after a batch with newer timestamps. The lowest bit is the
+    /// most recent batch.
+    late: Cell<u16>,
+    /// Set while the sealed generation still accepts late rows.
+    seam: Cell<Option<Seam>>,
+    /// The time of the last write, according to the store's clock.
+    pub(crate) written_at_ns: Cell<u64>,
+    /// Bytes of rows that were snapshotted to free memory or WAL space since the shard last went cold.
+    pub(crate) spilled_bytes: Cell<u64>,
+    /// True if anti-entropy is waiting for the shard to be compacted into one file.
+    pub(crate) is_digest_wanted: Cell<bool>,
+    /// True if the files may need compaction.
+    pub(crate) wants_plan: Cell<bool>,
+    /// The current estimate of how many files fit in a compaction's memory.
+    pub(crate) merge_files_max: Cell<usize>,
+    pub(crate) is_dropped: Cell<bool>,
+    /// True if the shard is replicated, so that batches from other nodes may arrive late.
+    pub(crate) has_peers: Cell<bool>,
+    /// The cache size currently charged to the memory pools.
+    pub(crate) charged: Cell<CacheSize>,
+    pub(crate) writes: Cell<ShardWrites>,
+}
+
+/// An immutable snapshot of a shard's files and tombstones. Cheap to clone.
+pub struct FileSet<D: Disk> {
+    pub(crate) manifest: Rc<Manifest>,
+    /// Oldest first, as in the manifest.
+    pub files: Rc<Vec<Rc<ShardFile<D>>>>,
+    pub tombstones: Rc<Vec<Rc<Tombstone>>>,
+}
+
+impl<D: Disk> Clone for FileSet<D> {
+    fn clone(&self) -> Self {
+        Self {
+            manifest: self.manifest.clone(),
+            files: self.files.clone(),
+            tombstones: self.tombstones.clone(),
+        }
+    }
+}
+
+/// The row count, series count and memory usage of a shard's caches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct CacheSize {
+    pub row_bytes: u64,
+    pub index_bytes: u64,
+    pub rows: u64,
+    /// A series with rows in two generations counts twice.
+    pub series: u64,
+}
+
+/// The period after sealing during which late rows still go to the sealed generation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Seam {
+    /// The newest timestamp when the generation was sealed. Rows up to this time count as late.
+    time: i64,
+    /// The number of batches until the window closes.
+    batches: u32,
+}
+
+/// A WAL record whose entries may not all have been applied to the caches yet.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Unfinished {
+    pub wal_id: u64,
+    pub sequence: u64,
+    /// The minimum version of its entries, if they have versions.
+    pub version_min: Option<Version>,
+}
+
+/// The length of a late window in batches. By then, the requests that other cores were parsing when the
+/// generation was sealed should have arrived.
+const SEAM_BATCHES: u32 = u16::BITS;
+
+/// A consistent view of one shard for scans.
+pub struct ShardView<D: Disk> {
+    pub shard: ShardRef,
+    /// Oldest first. Use [`ShardFile::reader`] to open a file.
+    pub files: Rc<Vec<Rc<ShardFile<D>>>>,
+    pub tombstones: Rc<Vec<Rc<Tombstone>>>,
+    /// Newer than all files.
+    pub cache: CacheView,
+}
+
+impl<D: Disk> ShardView<D> {
+    /// Returns the masks that apply to a series in a file.
+    pub fn masks(&self, file: &ShardFile<D>, key: &[u8]) -> Vec<Mask> {
+        masks(&self.tombstones, file.entry.id, key).collect()
+    }
+}
+
+impl<D: Disk> FileSet<D> {
+    /// Builds the file set for a manifest. Handles in `previous` are reused, so open files stay open.
+    pub(crate) fn new(
+        mut manifest: Manifest,
+        before: &[Rc<ShardFile<D>>],
+        disk: &D,
+        folder: &str,
+        cache: &Rc<BlockCache>,
+    ) -> Result<Self> {
+        if manifest.files.iter().all(|file| file.versions.is_none()) {
+            // Floors only matter when some file has versions.
+            manifest.files.iter_mut().for_each(|file| file.floor = (0, 0));
+        }
+        let files = manifest
+            .files
+            .iter()
+            .map(|entry| match before.iter().find(|file| file.entry.id == entry.id) {
+                Some(file) if file.entry == *entry => file.clone(),
+                Some(file) => Rc::new(file.with_entry(*entry)),
+                None => Rc::new(ShardFile::new(disk, folder, *entry, cache)),
+            })
+            .collect();
+        let tombstones = Rc::new(manifest.compile_tombstones()?);
+        Ok(Self { manifest: Rc::new(manifest), files: Rc::new(files), tombstones })
+    }
+
+    /// Opens the files that are not in `previous`. Errors are ignored here, because the next read reports
+    /// them.
+    async fn open_new(&self, before: &Self) {
+        let is_new = |file: &&Rc<ShardFile<D>>| before.files.iter().all(|old| old.entry.id != file.entry.id);
+        for file in self.files.iter().filter(is_new) {
+            if let Ok(reader) = file.reader().await {
+                let _ = reader.schema().await;
+            }
+        }
+    }
+
+    /// Returns the compaction planner's input. Versions below `watermark` are obsolete.
+    pub(crate) fn facts(&self, settled: Version) -> Vec<FileFacts> {
+        let masks = |id| self.tombstones.iter().filter(move |tombstone| tombstone.masks_file(id)).count();
+        let files = self.manifest.files.iter();
+        files
+            .map(|file| FileFacts {
+                level: file.level,
+                bytes: file.bytes,
+                tombstones: masks(file.id) + usize::from(file.has_versions_before(settled)),
+            })
+            .collect()
+    }
+
+    /// Returns whether any file has row versions.
+    pub(crate) fn has_versions(&self) -> bool {
+        self.manifest.files.iter().any(|file| file.versions.is_some())
+    }
+}
+
+impl<D: Disk> Shard<D> {
+    pub(crate) fn new(shard: ShardRef) -> Self {
+        Self {
+            id: shard.shard,
+            group: shard.group,
+            folder: format!("data/{}/{}", shard.group, shard.shard),
+            cache: RefCell::new(CacheView::new()),
+            held: RefCell::default(),
+            hot_through: RefCell::default(),
+            sealed_through: RefCell::default(),
+            files: RefCell::new(None),
+            orphans: RefCell::default(),
+            is_ahead: Cell::new(false),
+            is_read: Cell::new(false),
+            reading: Gate::new(),
+            late: Cell::new(0),
+            seam: Cell::new(None),
+            written_at_ns: Cell::new(0),
+            spilled_bytes: Cell::new(0),
+            is_digest_wanted: Cell::new(false),
+            wants_plan: Cell::new(true),
+            merge_files_max: Cell::new(COMPACTION_FILES_MAX),
+            is_dropped: Cell::new(false),
+            has_peers: Cell::new(false),
+            charged: Cell::default(),
+            writes: Cell::default(),
+        }
+    }
+
+    /// Returns the path of the TSM file with this ID.
+    pub(crate) fn path(&self, id: u64) -> String {
+        format!("{}/{}", self.folder, file_name(id))
+    }
+
+    /// Returns the temporary path for a file that is being received. Leftover files are removed at startup.
+    pub(crate) fn incoming_path(&self, name: u64) -> String {
+        format!("{}.{name:016x}", self.path(0))
+    }
+
+    pub fn reference(&self) -> ShardRef {
+        ShardRef { shard: self.id, group: self.group }
+    }
+
+    /// Returns a consistent view for a scan. See the module documentation for its guarantees.
+    pub async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardView<D>> {
+        self.is_read.set(true);
+        let set = self.file_set(disk, cache).await?;
+        // Do not await between reading the files and the cache. A snapshot moves rows from one to the other
+        // atomically.
+        Ok(ShardView {
+            shard: self.reference(),
+            files: set.files,
+            tombstones: set.tombstones,
+            cache: self.cache(),
+        })
+    }
+
+    /// Opens the new files in `next` ahead of time if the shard has been queried, so that queries do not have
+    /// to wait for them.
+    pub(crate) async fn prepare(&self, next: &FileSet<D>, before: &FileSet<D>) {
+        if self.is_read.get() {
+            next.open_new(before).await;
+        }
+    }
+
+    /// Returns the shard's files. The first call reads the manifest and cleans up the files that it does not
+    /// list.
+    pub(crate) async fn file_set(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<FileSet<D>> {
+        if let Some(set) = self.files.borrow().as_ref() {
+            return Ok(set.clone());
+        }
+        let _inside = self.reading.enter().await;
+        if let Some(set) = self.files.borrow().as_ref() {
+            return Ok(set.clone());
+        }
+        let entries = disk.list(&self.folder).await?;
+        let manifest = Manifest::read(disk, &self.folder, &entries).await?;
+        *self.orphans.borrow_mut() = remove_leftovers(disk, &self.folder, &entries, &manifest).await?;
+        let set = FileSet::new(manifest, &[], disk, &self.folder, cache)?;
+        *self.files.borrow_mut() = Some(set.clone());
+        Ok(set)
+    }
+
+    /// Returns the files if the manifest has already been loaded.
+    pub(crate) fn known_files(&self) -> Option<FileSet<D>> {
+        self.files.borrow().clone()
+    }
+
+    /// Returns whether a view or a shard transfer refers to any of the files.
+    pub(crate) fn has_shared_files(&self) -> bool {
+        let is_shared =
+            |set: &FileSet<D>| Rc::strong_count(&set.files) > 1 || set.files.iter().any(ShardFile::is_shared);
+        self.files.borrow().as_ref().is_some_and(is_shared)
+    }
+
+    /// Flushes the reorder buffer and returns the caches.
+    pub(crate) fn cache(&self) -> CacheView {
+        self.held.borrow_mut().note_look();
+        self.put_held();
+        self.cache.borrow().clone()
+    }
+
+    /// Returns the size of the caches, including the bytes in the reorder buffer.
+    pub(crate) fn cache_size(&self) -> CacheSize {
+        let mut size = self.cache.borrow().size();
+        size.row_bytes += self.held.borrow().bytes();
+        size
+    }
+
+    /// Inserts a batch into the hot generation. Also returns whether it may have added new series, fields or
+    /// tag keys.
+    pub(crate) fn insert(&self, batch: &Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
+        self.put_held();
+        let places = self.arrive(batch, wal_id, sequence);
+        self.put(batch, &places)
+    }
+
+    /// Inserts a batch like [`insert`](Self::insert), but may hold it in the reorder buffer if recent batches
+    /// arrived late. It then enters the cache after more batches arrive or before the next read.
+    pub(crate) fn insert_in_order(&self, batch: Batch, wal_id: u64, sequence: u64) -> (Inserted, bool) {
+        let places = self.arrive(&batch, wal_id, sequence);
+        let placed = Placed { batch, places };
+        if self.late.get() == 0 || !self.held.borrow_mut().takes(&placed, &self.cache.borrow()) {
+            self.put_held();
+            return self.put(&placed.batch, &placed.places);
+        }
+        let inserted = placed.inserted();
+        let first = self.held.borrow_mut().add(placed);
+        if let Some(Placed { batch, places }) = first {
+            self.put(&batch, &places);
+        }
+        (inserted, false)
+    }
+
+    /// Records a batch's WAL sequence number and whether it is late, and resolves its series and shapes in
+    /// the index.
+    fn arrive(&self, batch: &Batch, wal_id: u64, sequence: u64) -> Places {
+        self.note_through(wal_id, sequence);
+        let cache = self.cache.borrow();
+        let newest = self.held.borrow().time_max().max(cache.hot.borrow().time_range().end.saturating_sub(1));
+        self.late.set(self.late.get() << 1 | u16::from(batch.times().1 < newest));
+        Places::of(&mut cache.index.borrow_mut(), batch)
+    }
+
+    /// Moves all batches from the reorder buffer into the cache.
+    fn put_held(&self) {
+        let held = self.held.borrow_mut().take();
+        for Placed { batch, places } in held {
+            self.put(&batch, &places);
+        }
+    }
+
+    fn put(&self, batch: &Batch, places: &Places) -> (Inserted, bool) {
+        let cache = self.cache.borrow();
+        let mut index = cache.index.borrow_mut();
+        let mut hot = cache.hot.borrow_mut();
+        let keeps_versions = self.keeps_versions();
+        if keeps_versions {
+            hot.keep_versions();
+        }
+        let seam = self.seam.get();
+        let belongs_before = |time| seam.is_some_and(|seam: Seam| time <= seam.time);
+        let mut inserted = hot.insert_some(batch, places, |time| !belongs_before(time));
+        // Each generation starts empty, so a series that is new to it usually has rows in files already. Only
+        // the index knows whether it is new to the shard.
+        let mut is_new = false;
+        let mut meet = |Entered { series, shapes }| {
+            series.into_iter().for_each(|position| is_new |= index.meet_series(position));
+            shapes.into_iter().for_each(|position| is_new |= index.meet_shape(position));
+        };
+        meet(hot.take_entered());
+        if let Some((seam, sealed)) = seam.zip(cache.sealed.as_ref()) {
+            let mut sealed = sealed.borrow_mut();
+            if keeps_versions {
+                sealed.keep_versions();
+            }
+            inserted += sealed.insert_some(batch, places, belongs_before);
+            meet(sealed.take_entered());
+            let batches = seam.batches.saturating_sub(1);
+            let is_open = batches > 0 && inserted.full == 0;
+            self.seam.set(is_open.then_some(Seam { batches, ..seam }));
+        }
+        (inserted, is_new)
+    }
+
+    /// Returns whether incoming rows need versions to resolve conflicts with other rows.
+    fn keeps_versions(&self) -> bool {
+        self.has_peers.get() || self.files.borrow().as_ref().is_some_and(FileSet::has_versions)
+    }
+
+    /// Returns the minimum version in the hot generation, or in both if `with_sealed` is set. Returns `None`
+    /// if versions are not tracked.
+    pub(crate) fn version_min(&self, with_sealed: bool) -> Option<Version> {
+        if self.has_peers.get() {
+            self.put_held();
+        }
+        self.cache.borrow().version_min(with_sealed)
+    }
+
+    /// Returns the maximum version in the sealed generation, if versions are tracked.
+    pub(crate) fn sealed_version_max(&self) -> Option<Version> {
+        let cache = self.cache.borrow();
+        let versions = cache.sealed.as_ref().and_then(|sealed| sealed.borrow().versions_kept());
+        versions.map(|(_, max)| max)
+    }
+
+    /// Returns the deletes that are newer than `version`, and so apply to late rows with that version.
+    pub(crate) fn deletes_behind(&self, version: Version) -> Vec<Rc<Tombstone>> {
+        let files = self.files.borrow();
+        let all = files.iter().flat_map(|set| set.tombstones.iter());
+        all.filter(|delete| delete.predicate.before.is_some_and(|before| before > version)).cloned().collect()
+    }
+
+    /// Forgets which series, fields and tag keys have been seen. A delete may have removed them, so they must
+    /// count as new when they are written again.
+    pub(crate) fn forget_met(&self) {
+        self.cache.borrow().index.borrow_mut().forget_met();
+    }
+
+    /// Adds a written batch to the write statistics.
+    pub(crate) fn note_write(&self, inserted: Inserted) {
+        let mut writes = self.writes.get();
+        writes.batches += 1;
+        writes.points += inserted.rows;
+        writes.values += inserted.values;
+        writes.points_full += inserted.full;
+        self.writes.set(writes);
+    }
+
+    /// Counts rows that were rejected because of a field type conflict.
+    pub(crate) fn count_rejected(&self, rows: u64) {
+        let writes = self.writes.get();
+        self.writes.set(ShardWrites { points_dropped: writes.points_dropped + rows, ..writes });
+    }
+
+    /// Records that a WAL entry has been applied to the hot generation.
+    pub(crate) fn note_through(&self, wal_id: u64, sequence: u64) {
+        note_through(&mut self.hot_through.borrow_mut(), wal_id, sequence);
+    }
+
+    /// Records that a delete has been applied. The hot generation also tracks its version, because WAL replay
+    /// can repeat the delete until that generation is snapshotted.
+    pub(crate) fn note_delete(&self, wal_id: u64, sequence: u64, version: Option<Version>) {
+        self.note_through(wal_id, sequence);
+        if let Some(version) = version.filter(|_| self.keeps_versions()) {
+            self.cache.borrow().hot.borrow_mut().expect_version(version);
+        }
+    }
+
+    /// Returns whether there are rows or applied WAL entries that the manifest does not cover.
+    pub(crate) fn needs_snapshot(&self) -> bool {
+        self.cache.borrow().sealed.is_some() || !self.hot_through.borrow().is_empty()
+    }
+
+    /// Returns whether any cached rows are durable only in another core's WAL.
+    pub(crate) fn has_rows_of_other_wals(&self, own: u64) -> bool {
+        let is_other =
+            |marks: &RefCell<Vec<(u64, u64)>>| marks.borrow().iter().any(|(wal_id, _)| *wal_id != own);
+        is_other(&self.hot_through) || is_other(&self.sealed_through)
+    }
+
+    /// Seals the hot generation and starts a new one, unless a sealed generation already exists. The sealed
+    /// generation accepts no more rows. `partial_record` is attributed to the new generation.
+    pub(crate) fn seal(&self, unfinished: Option<Unfinished>) {
+        self.begin_generation(unfinished);
+        self.seam.set(None);
+    }
+
+    /// Seals like [`seal`](Self::seal), but if recent batches arrived late, the sealed generation briefly
+    /// keeps accepting rows up to its newest timestamp.
+    ///
+    /// Cores parse requests concurrently, so a request can overtake an earlier one. If the late rows went to
+    /// the next file, compaction would have to re-encode the overlapping blocks of both files.
+    ///
+    /// The WAL entries of late rows are attributed to the new generation, which holds their other rows.
+    pub(crate) fn seal_but_for_late(&self, unfinished: Option<Unfinished>) {
+        self.put_held();
+        let newest = self.cache.borrow().hot.borrow().time_range().end.saturating_sub(1);
+        if self.begin_generation(unfinished) && self.late.get() != 0 {
+            self.seam.set(Some(Seam { time: newest, batches: SEAM_BATCHES }));
+        }
+    }
+
+    /// Returns whether the sealed generation still accepts late rows.
+    pub(crate) fn takes_late(&self) -> bool {
+        self.seam.get().is_some()
+    }
+
+    /// Seals the hot generation and starts a new one. Returns false if a sealed generation already exists.
+    fn begin_generation(&self, unfinished: Option<Unfinished>) -> bool {
+        self.put_held();
+        let mut cache = self.cache.borrow_mut();
+        if cache.sealed.is_some() {
+            return false;
+        }
+        cache.sealed = Some(std::mem::take(&mut cache.hot));
+        let mut sealed = std::mem::take(&mut *self.hot_through.borrow_mut());
+        if let Some(Unfinished { wal_id, sequence, version_min }) = unfinished
+            && let Some((_, through)) = sealed.iter_mut().find(|mark| **mark == (wal_id, sequence))
+        {
+            *through = sequence - 1;
+            self.note_through(wal_id, sequence);
+            if let Some(version) = version_min.filter(|_| self.keeps_versions()) {
+                cache.hot.borrow_mut().expect_version(version);
+            }
+        }
+        *self.sealed_through.borrow_mut() = sealed;
+        true
+    }
+
+    /// Returns the last sequence number that the sealed generation contains for each WAL ID.
+    pub(crate) fn sealed_through(&self) -> Vec<(u64, u64)> {
+        self.sealed_through.borrow().clone()
+    }
+
+    /// Returns whether the in-memory file set differs from the on-disk manifest.
+    pub(crate) fn is_ahead(&self) -> bool {
+        self.is_ahead.get()
+    }
+
+    /// Replaces the in-memory file set without writing the manifest, for example to apply or roll back
+    /// tombstones.
+    pub(crate) fn go_ahead(&self, set: FileSet<D>, is_ahead: bool) {
+        if is_ahead {
+            self.forget_met();
+        }
+        *self.files.borrow_mut() = Some(set);
+        self.is_ahead.set(is_ahead);
+    }
+
+    /// Installs the file set of a newly committed manifest. If `is_snapshotted` is set, the files contain the
+    /// sealed generation, which is then dropped.
+    pub(crate) fn switch(&self, set: FileSet<D>, is_snapshotted: bool) {
+        self.put_held();
+        self.go_ahead(set, false);
+        if is_snapshotted {
+            self.sealed_through.borrow_mut().clear();
+            let mut cache = self.cache.borrow_mut();
+            cache.sealed = None;
+            shrink_index(&mut cache);
+        }
+    }
+}
+
+/// Raises a WAL's sequence number in a list of (WAL ID, sequence number) pairs.
+pub(crate) fn note_through(marks: &mut Vec<(u64, u64)>, wal_id: u64, sequence: u64) {
+    match marks.iter_mut().find(|(id, _)| *id == wal_id) {
+        Some((_, known)) => *known = (*known).max(sequence),
+        None => marks.push((wal_id, sequence)),
+    }
+}
+
+/// Drops idle series from the index if they make up at least half of it. Existing views keep the old index
+/// and generation.
+fn shrink_index(cache: &mut CacheView) {
+    let (live, all) = (cache.hot.borrow().series(), cache.index.borrow().len() as u64);
+    if live == 0 {
+        // The same series will probably be written again, so size the new index for them.
+        let versions = cache.hot.borrow().versions_kept();
+        *cache = CacheView::expecting(all as usize);
+        if let Some((version, _)) = versions {
+            cache.hot.borrow_mut().expect_version(version);
+        }
+        return;
+    }
+    if live * 2 > all || live > MOVED_SERIES_MAX || Rc::strong_count(&cache.hot) > 1 {
+        return;
+    }
+    let mut successor = cache.index.borrow().successor();
+    cache.hot.borrow_mut().move_to(&cache.index.borrow(), &mut successor);
+    cache.index = Rc::new(RefCell::new(successor));
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests;

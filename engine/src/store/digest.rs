@@ -1,0 +1,105 @@
+//! Computes a shard's digest, which is equal on all replicas with the same data, regardless of file layout.
+
+use super::Store;
+use crate::coded_struct;
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::model::column::{Column, ColumnData};
+use crate::model::versions::is_version;
+use crate::model::{ShardRef, series_key};
+use crate::tsm::{BlockRows, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
+
+/// The number of values in a shard and the wrapping sum of their hashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Content {
+    pub values: u64,
+    pub sum: u64,
+}
+
+coded_struct!(Content { values, sum });
+
+/// Computes a shard's digest incrementally. Keeps the shard's file open until dropped.
+pub struct ContentReader<D: Disk> {
+    /// `None` if the shard is empty.
+    file: Option<(TsmReader<D>, SeriesCursor<D>)>,
+    series: SeriesEntry,
+    /// Number of blocks of the current series that have been read.
+    read: usize,
+    content: Content,
+}
+
+impl<D: Disk> Store<D> {
+    /// Starts computing a shard's digest. Returns `None` if the shard still has cached rows, tombstones or
+    /// more than one file.
+    pub async fn content(&self, shard: ShardRef) -> Result<Option<ContentReader<D>>> {
+        self.placed().await?;
+        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let is_unsettled = shard.needs_snapshot() || set.files.len() > 1 || !set.tombstones.is_empty();
+        shard.is_digest_wanted.set(is_unsettled);
+        if is_unsettled {
+            inner.background.raise();
+            return Ok(None);
+        }
+        let file = match set.files.first() {
+            Some(file) => {
+                let reader = file.reader_for_once().await?;
+                let cursor = reader.cursor(b"");
+                Some((reader, cursor))
+            }
+            None => None,
+        };
+        Ok(Some(ContentReader { file, series: SeriesEntry::default(), read: 0, content: Content::default() }))
+    }
+}
+
+impl<D: Disk> ContentReader<D> {
+    /// Reads the next few blocks. Returns the digest once all blocks have been read.
+    pub async fn step(&mut self) -> Result<Option<Content>> {
+        let Some((reader, cursor)) = &mut self.file else { return Ok(Some(self.content)) };
+        if self.read == self.series.blocks.len() {
+            self.read = 0;
+            if !cursor.next_into(&mut self.series).await? {
+                return Ok(Some(self.content));
+            }
+        }
+        let blocks = reader.read_blocks(&self.series.blocks[self.read..], Wanted::All).await?;
+        let schema = reader.schema().await?;
+        self.read += blocks.len();
+        blocks.iter().for_each(|rows| self.content.add(&self.series.key, &schema, rows));
+        Ok(None)
+    }
+}
+
+impl Content {
+    fn add(&mut self, key: &[u8], schema: &Schema, rows: &BlockRows) {
+        let series = series_key::hash(key);
+        for (field, column) in &rows.columns {
+            let field = &schema.fields[field.0 as usize];
+            if is_version(&field.name) {
+                continue;
+            }
+            let column_hash = mix(series, series_key::hash(&field.name) ^ field.field_type as u64);
+            for (at, time) in rows.times.iter().enumerate().filter(|(at, _)| column.is_present(*at)) {
+                self.values += 1;
+                self.sum = self.sum.wrapping_add(mix(mix(column_hash, *time as u64), bits(column, at)));
+            }
+        }
+    }
+}
+
+fn bits(column: &Column, at: usize) -> u64 {
+    match &column.data {
+        ColumnData::Float(values) => values[at].to_bits(),
+        ColumnData::Integer(values) => values[at] as u64,
+        ColumnData::Unsigned(values) => values[at],
+        ColumnData::Boolean(values) => u64::from(values[at]),
+        ColumnData::String(values) => series_key::hash(values.get(at)),
+    }
+}
+
+/// Mixes two hashes so that every input bit affects every output bit.
+fn mix(a: u64, b: u64) -> u64 {
+    let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd6e8_feb8_6659_fd93);
+    (product as u64) ^ (product >> 64) as u64
+}

@@ -1,0 +1,184 @@
+//! Exports a shard, either as a point-in-time set of its files or as a new file with the rows in a version
+//! range. Exported files are pinned while the receiver fetches them in chunks.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use super::Store;
+use super::background::entry_of;
+use crate::codec::Temperature;
+use crate::compact::file::ShardFile;
+use crate::compact::manifest::Manifest;
+use crate::compact::merge::{Kept, Merge};
+use crate::compact::plan::LEVEL_SNAPSHOT;
+use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::error::{Error, Result};
+use crate::model::{ShardId, ShardRef, Version};
+use crate::shard::{FileSet, Shard};
+
+/// An export expires after this long without a read.
+const HELD_NS: u64 = 300 * 1_000_000_000;
+
+/// Set in the IDs of temporary files created for an export, and in no other file ID. Startup removes such
+/// files.
+const MADE: u64 = 1 << 62;
+
+/// Maximum number of temporary exports per shard. A receiver that requests a new export may have abandoned
+/// its previous one.
+const MADE_MAX: usize = 4;
+
+/// Bytes to process in one step when writing a temporary file.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// Pins the files of one export. Files that a compaction has replaced are removed only after they are
+/// unpinned.
+pub(super) struct Outgoing<D: Disk> {
+    shard: ShardId,
+    /// True if the files were created for this export.
+    is_made: bool,
+    files: Rc<Vec<Rc<ShardFile<D>>>>,
+    until_ns: u64,
+}
+
+impl<D: Disk> Store<D> {
+    /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them.
+    ///
+    /// The files stay readable until [`read_export`](Self::read_export) has not been called for a few
+    /// minutes, or until another export of the shard's files begins.
+    pub async fn begin_outgoing(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
+        self.placed().await?;
+        let shard = self.shard_for_files(shard)?;
+        let set = self.all_in_files(&shard).await?;
+        self.hold(&shard, false, Rc::clone(&set.files), now_ns);
+        let mut manifest = (*set.manifest).clone();
+        // Rows that arrived during the flush are not in the files, even though the watermark may have passed
+        // them.
+        self.note_settled(&mut manifest, self.settled(&shard, true));
+        Ok(manifest.to_bytes())
+    }
+
+    /// Writes the shard's values with versions in `span` to a temporary file, keeping their versions. Returns
+    /// an encoded manifest that lists the file, or no file if there are no such values.
+    ///
+    /// Read the file with [`read_export`](Self::read_export). `token` must be unique for each call.
+    pub async fn begin_newer(
+        &self,
+        shard: ShardRef,
+        span: Range<Version>,
+        token: u64,
+        now_ns: u64,
+    ) -> Result<Vec<u8>> {
+        let inner = &*self.0;
+        self.placed().await?;
+        let shard = self.shard_for_files(shard)?;
+        let set = self.all_in_files(&shard).await?;
+        let settled = set.manifest.settled;
+        // Rows without a version are older than `settled`.
+        let is_wanted = |file: &&Rc<ShardFile<D>>| {
+            let overlaps = |(min, max)| max >= span.start && min < span.end;
+            settled > span.start || file.entry.versions.is_some_and(overlaps)
+        };
+        let files: Vec<_> = set.files.iter().filter(is_wanted).cloned().collect();
+        let mut manifest = Manifest { next_file: 1, settled, ..Manifest::default() };
+        if files.is_empty() {
+            return Ok(manifest.to_bytes());
+        }
+        // Leave enough disk space for client writes.
+        let (free, bytes) =
+            (self.free_bytes().await?, files.iter().map(|file| file.entry.bytes).sum::<u64>());
+        if free / 2 < bytes {
+            return Err(Error::DiskFull { free_bytes: free });
+        }
+        let id = MADE | token >> 2;
+        let mut merge = Merge::start(
+            &inner.disk,
+            &inner.pools.compaction,
+            &inner.block_cache,
+            &shard.path(id),
+            &files,
+            set.tombstones.clone(),
+            Kept::Within { span: span.clone(), settled },
+            Temperature::Hot,
+        )
+        .await?;
+        loop {
+            match merge.step(STEP_BYTES, &inner.pace).await {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => {
+                    merge.abandon().await?;
+                    return self.watch(Err(error));
+                }
+            }
+        }
+        if let Some(meta) = self.watch(merge.finish().await)?.0 {
+            let mut entry = entry_of(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..(0, 0)));
+            entry.versions = Some((span.start, meta.version_max));
+            let file = ShardFile::new(&inner.disk, &shard.folder, entry, &inner.block_cache);
+            let file = Rc::new(file);
+            inner.replaced.borrow_mut().push(file.clone());
+            self.hold(&shard, true, Rc::new(vec![file]), now_ns);
+            manifest.files.push(entry);
+        }
+        Ok(manifest.to_bytes())
+    }
+
+    pub(super) async fn all_in_files(&self, shard: &Rc<Shard<D>>) -> Result<FileSet<D>> {
+        let inner = &*self.0;
+        let _inside = inner.structure.enter().await;
+        // There may be two generations to flush: one already sealed, and one written since.
+        for _ in 0..2 {
+            if shard.needs_snapshot() {
+                self.watch(self.snapshot(shard).await)?;
+            }
+        }
+        shard.file_set(&inner.disk, &inner.block_cache).await
+    }
+
+    fn hold(&self, shard: &Shard<D>, is_made: bool, files: Rc<Vec<Rc<ShardFile<D>>>>, now_ns: u64) {
+        let mut outgoing = self.0.outgoing.borrow_mut();
+        let is_alike = |other: &Outgoing<D>| (other.shard, other.is_made) == (shard.id, is_made);
+        let held_max = if is_made { MADE_MAX } else { 1 };
+        while outgoing.iter().filter(|other| is_alike(other)).count() >= held_max {
+            let Some(oldest) = outgoing.iter().position(is_alike) else { break };
+            outgoing.remove(oldest);
+        }
+        outgoing.push(Outgoing { shard: shard.id, is_made, files, until_ns: now_ns + HELD_NS });
+    }
+
+    /// Reads a byte range of an exported file. Returns [`Error::Closed`] if the export has expired and must
+    /// be restarted.
+    pub async fn read_outgoing(
+        &self,
+        shard: ShardRef,
+        file: u64,
+        offset: u64,
+        length: usize,
+        now_ns: u64,
+    ) -> Result<Vec<u8>> {
+        let path = {
+            let mut outgoing = self.0.outgoing.borrow_mut();
+            let of_shard = outgoing.iter_mut().filter(|held| held.shard == shard.shard);
+            let mut found = of_shard.filter_map(|held| {
+                let file = held.files.iter().find(|known| known.entry.id == file)?;
+                held.until_ns = now_ns + HELD_NS;
+                Some(file.path().to_owned())
+            });
+            found.next().ok_or(Error::Closed)?
+        };
+        let file = self.0.disk.open(&path, OpenMode::Read).await?;
+        let bytes = file.read_at(offset, length).await;
+        file.close().await?;
+        bytes
+    }
+
+    /// Cancels the exports of a dropped shard.
+    pub(super) fn release_outgoing(&self, shard: ShardId) {
+        self.0.outgoing.borrow_mut().retain(|held| held.shard != shard);
+    }
+
+    /// Unpins the files of expired exports.
+    pub(super) fn forget_outgoing(&self, now_ns: u64) {
+        self.0.outgoing.borrow_mut().retain(|held| held.until_ns > now_ns);
+    }
+}

@@ -1,0 +1,273 @@
+//! Imports TSM files. A file is uploaded in parts, fully verified, and then added as the shard's oldest file,
+//! so that it does not overwrite existing points.
+//!
+//! Uploading a part or a whole file is idempotent, so a sender can retry without knowing the outcome of its
+//! last attempt.
+
+use std::rc::Rc;
+
+use hashbrown::HashMap;
+
+use super::background::entry_of;
+use super::versions::floor_of;
+use super::{DeleteRequest, Store};
+use crate::compact::manifest::{FileEntry, Manifest};
+use crate::compact::plan::LEVEL_FULL;
+use crate::compact::tombstone::Predicate;
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode};
+use crate::error::{Error, Result};
+use crate::index::fields::FieldDefinition;
+use crate::model::versions::is_version;
+use crate::model::{ShardRef, TimeRange};
+use crate::shard::{FileSet, Shard};
+use crate::tsm::footer::FOOTER_BYTES;
+use crate::tsm::{BlockCache, Scrub, TsmReader};
+use crate::wal::Wal;
+
+impl<D: Disk> Store<D> {
+    /// Writes part of the incoming file that the sender identifies as `name`. The offset and length must be
+    /// multiples of the disk block size.
+    pub async fn put_part(&self, shard: ShardRef, name: u64, offset: u64, bytes: &[u8]) -> Result<()> {
+        let is_whole = |number: u64| number.is_multiple_of(BLOCK_BYTES as u64);
+        if bytes.is_empty() || !is_whole(offset) || !is_whole(bytes.len() as u64) {
+            return Err(Error::Invalid(
+                "a file part must be non-empty and aligned to the disk block size".to_owned(),
+            ));
+        }
+        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        // Load the file set first, because loading it removes files that the manifest does not list.
+        shard.file_set(&inner.disk, &inner.block_cache).await?;
+        if offset == 0 {
+            inner.disk.create_dir_all(&shard.folder).await?;
+            // An abandoned upload with the same name may have been longer.
+            inner.disk.remove_file(&shard.incoming_path(name)).await?;
+        }
+        let mut buffer = AlignedBuffer::with_room(bytes.len());
+        buffer.extend_from_slice(bytes);
+        let file = inner.disk.open(&shard.incoming_path(name), OpenMode::Write).await?;
+        let written = file.write_at(offset, buffer).await.map(drop);
+        file.close().await?;
+        self.watch(written)
+    }
+
+    /// Returns the free space on the disk, in bytes.
+    pub async fn free_bytes(&self) -> Result<u64> {
+        self.0.disk.free_bytes().await
+    }
+
+    /// Verifies an entire incoming file and returns its field definitions.
+    pub async fn check_incoming(&self, shard: ShardRef, name: u64) -> Result<Vec<FieldDefinition>> {
+        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        let reader = TsmReader::open(&inner.disk, &shard.incoming_path(name), BlockCache::new(0)).await?;
+        let mut scrub = Scrub::new(reader.clone());
+        while let Some(checked) = scrub.step(&inner.pace).await {
+            checked?;
+        }
+        let schema = reader.schema().await?;
+        let fields = schema.fields.iter().filter(|field| !is_version(&field.name));
+        let definitions = fields.map(|field| FieldDefinition {
+            measurement: schema.measurements[field.measurement as usize].name.clone(),
+            field: field.name.clone(),
+            field_type: field.field_type,
+        });
+        Ok(definitions.collect())
+    }
+
+    pub async fn forget_incoming(&self, shard: ShardRef, name: u64) -> Result<()> {
+        let shard = self.shard_for_files(shard)?;
+        self.0.disk.remove_file(&shard.incoming_path(name)).await
+    }
+
+    /// Durably adds a verified incoming file as the shard's oldest file. Discards it if the shard already has
+    /// an identical file.
+    pub async fn take_beneath(&self, shard: ShardRef, name: u64) -> Result<()> {
+        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        let path = shard.incoming_path(name);
+        let _inside = inner.structure.enter().await;
+        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let file = inner.disk.open(&path, OpenMode::Write).await?;
+        let synced = file.sync().await;
+        file.close().await?;
+        self.watch(synced)?;
+        let meta = *TsmReader::open(&inner.disk, &path, BlockCache::new(0)).await?.meta();
+        let mut manifest = (*set.manifest).clone();
+        let id = self.next_id(&shard, &mut manifest);
+        // Keep all row versions in the file, because the sender has no other record of them.
+        let entry = entry_of(id, LEVEL_FULL, &meta, &((0, 0)..(0, 0)));
+        if self.has_same(&shard, &set, &entry, &path).await? {
+            return inner.disk.remove_file(&path).await;
+        }
+        self.watch(inner.disk.rename(&path, &shard.path(id)).await)?;
+        self.watch(inner.disk.sync_dir(&shard.folder).await)?;
+        manifest.files.insert(0, entry);
+        let taken = self.replace_files(&shard, &set, manifest).await;
+        self.watch(taken)?;
+        shard.wants_plan.set(true);
+        self.note_schema_change();
+        inner.background.raise();
+        Ok(())
+    }
+
+    /// Returns the ID of this core's WAL and the sequence number up to which `shard` needs none of its
+    /// entries.
+    pub fn replayed(&self, shard: ShardRef) -> (u64, u64) {
+        let needed_from = |wal: &Wal<D>| wal.low_water(shard.shard).unwrap_or(wal.last_sequence() + 1);
+        (self.0.options.wal_id, self.0.wal.get().map_or(0, needed_from).saturating_sub(1))
+    }
+
+    /// Atomically and durably adds another replica's files as the shard's oldest files. The files must have
+    /// been uploaded under their IDs on the source and verified.
+    ///
+    /// The source is authoritative up to its watermark. Local rows older than that are deleted, because this
+    /// node was not an owner and may have missed deletes. Later deletes recorded by the source are also
+    /// applied to local rows. Local deletes newer than the source's watermark are applied to the imported
+    /// files.
+    ///
+    /// `replayed` holds the [`replay_position`](Self::replay_position) of every core. If the shard was on
+    /// this node before, the WALs may still contain its old writes and deletes, and the manifest that
+    /// excluded them from replay is gone.
+    pub async fn take_copy(
+        &self,
+        shard: ShardRef,
+        copied: &Manifest,
+        replayed: &[(u64, u64)],
+        now_ns: u64,
+    ) -> Result<()> {
+        let all =
+            Predicate { measurement: None, series: None, time: TimeRange::ALL, before: Some(copied.settled) };
+        let known: Vec<Predicate> =
+            copied.tombstones.iter().map(|(predicate, _)| predicate.clone()).collect();
+        let not_about_copy: Vec<Predicate> = known.into_iter().chain([all]).collect();
+        for Predicate { measurement, series, time, before } in not_about_copy.iter().cloned() {
+            if before.is_some_and(|before| before > (0, 0)) {
+                let request =
+                    DeleteRequest { shards: vec![shard], measurement, series, time, version: before };
+                self.delete_rows(request, now_ns).await?;
+            }
+        }
+        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        // Flush these deletes so that a replay does not apply them to the imported files.
+        self.all_in_files(&shard).await?;
+        let _inside = inner.structure.enter().await;
+        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let mut manifest = (*set.manifest).clone();
+        let (mut entries, mut ids) = (Vec::with_capacity(copied.files.len()), HashMap::new());
+        for file in &copied.files {
+            let id = self.take_incoming(&shard, &mut manifest, file.id).await?;
+            ids.insert(file.id, id);
+            entries.push(FileEntry { id, ..*file });
+        }
+        if entries.is_empty() {
+            self.watch(inner.disk.create_dir_all(&shard.folder).await)?;
+        }
+        replayed.iter().for_each(|(wal_id, sequence)| manifest.set_replayed(*wal_id, *sequence));
+        self.watch(inner.disk.sync_dir(&shard.folder).await)?;
+        let mut all: Vec<u64> = entries.iter().map(|entry| entry.id).collect();
+        all.sort_unstable();
+        for (predicate, files) in &mut manifest.tombstones {
+            if predicate.before > Some(copied.settled) && !not_about_copy.contains(predicate) {
+                files.extend(&all);
+                files.sort_unstable();
+            }
+        }
+        manifest.files.splice(0..0, entries);
+        manifest.settled = manifest.settled.max(copied.settled);
+        for (predicate, files) in &copied.tombstones {
+            let mut files: Vec<u64> = files.iter().filter_map(|file| ids.get(file).copied()).collect();
+            files.sort_unstable();
+            manifest.tombstones.push((predicate.clone(), files));
+        }
+        let taken = self.replace_files(&shard, &set, manifest).await;
+        self.watch(taken)?;
+        shard.wants_plan.set(true);
+        self.note_schema_change();
+        inner.background.raise();
+        Ok(())
+    }
+
+    /// Durably adds a file of rows that this replica may be missing, produced by
+    /// [`export_versions`](Self::export_versions) on another node. The file must have been uploaded under its
+    /// ID on the source and verified.
+    ///
+    /// All values in the file have versions, as do all local values from the same period, so the higher
+    /// version wins. Later local deletes are applied to the file.
+    pub async fn take_newer(&self, shard: ShardRef, copied: &Manifest) -> Result<()> {
+        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        let _inside = inner.structure.enter().await;
+        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let mut manifest = (*set.manifest).clone();
+        for file in &copied.files {
+            let id = self.take_incoming(&shard, &mut manifest, file.id).await?;
+            let floor = floor_of(&manifest.files);
+            manifest.files.push(FileEntry { id, floor, ..*file });
+            let since = file.versions.map(|(min, _)| min);
+            for (predicate, files) in &mut manifest.tombstones {
+                if predicate.before.is_some() && predicate.before > since {
+                    files.push(id);
+                    files.sort_unstable();
+                }
+            }
+        }
+        if copied.files.is_empty() {
+            return Ok(());
+        }
+        self.watch(inner.disk.sync_dir(&shard.folder).await)?;
+        let taken = self.replace_files(&shard, &set, manifest).await;
+        self.watch(taken)?;
+        shard.wants_plan.set(true);
+        self.note_schema_change();
+        inner.background.raise();
+        Ok(())
+    }
+
+    /// Syncs an incoming file and renames it to a new file ID of the shard. Returns that ID.
+    async fn take_incoming(&self, shard: &Shard<D>, manifest: &mut Manifest, name: u64) -> Result<u64> {
+        let (inner, path) = (&*self.0, shard.incoming_path(name));
+        let incoming = inner.disk.open(&path, OpenMode::Write).await?;
+        let synced = incoming.sync().await;
+        incoming.close().await?;
+        self.watch(synced)?;
+        let id = self.next_id(shard, manifest);
+        self.watch(inner.disk.rename(&path, &shard.path(id)).await)?;
+        Ok(id)
+    }
+
+    /// Returns whether the shard already has a file identical to the one at `path`. Comparing footers is
+    /// enough, because a footer's checksums indirectly cover the whole file.
+    async fn has_same(
+        &self,
+        shard: &Shard<D>,
+        set: &FileSet<D>,
+        entry: &FileEntry,
+        path: &str,
+    ) -> Result<bool> {
+        let alike = set.manifest.files.iter().filter(|file| {
+            (file.bytes, file.rows, file.time_min) == (entry.bytes, entry.rows, entry.time_min)
+        });
+        for file in alike {
+            if self.footer(&shard.path(file.id)).await? == self.footer(path).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn footer(&self, path: &str) -> Result<Vec<u8>> {
+        let file = self.0.disk.open(path, OpenMode::Read).await?;
+        let at = file.length().await?.saturating_sub(FOOTER_BYTES as u64);
+        let footer = file.read_at(at, FOOTER_BYTES).await;
+        file.close().await?;
+        footer
+    }
+
+    pub(super) fn shard_for_files(&self, shard: ShardRef) -> Result<Rc<Shard<D>>> {
+        let inner = &*self.0;
+        if let Some(refusal) = self.refusal() {
+            return Err(refusal);
+        }
+        if inner.is_closing.get() || inner.dropped.borrow().contains(&shard.shard) {
+            return Err(Error::Closed);
+        }
+        Ok(self.shard(shard))
+    }
+}

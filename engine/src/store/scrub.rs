@@ -1,0 +1,154 @@
+//! Periodically rereads all files to detect corruption, when there is no other background work.
+//!
+//! A scrub covers the shards that exist when it starts. It pauses after each chunk to limit its rate to
+//! [`BYTES_PER_SECOND`].
+
+use std::collections::VecDeque;
+
+use super::Store;
+use crate::disk::Disk;
+use crate::error::{Error, Result};
+use crate::model::{ShardId, ShardRef};
+use crate::tsm::Scrub;
+
+/// At this rate a core scrubs a terabyte in three days, using about 1% of its time.
+const BYTES_PER_SECOND: u64 = 4 << 20;
+/// Smaller chunks count as this size for rate limiting.
+const PIECE_BYTES_MIN: u64 = 4 << 10;
+/// Approximate cost of looking up a shard's files.
+const LOOKED_UP_NS: u64 = 1_000;
+/// Delay before the first scrub, because the core is busy after startup.
+const FIRST_NS: u64 = 3600 * 1_000_000_000;
+/// Maximum number of unread corruption errors. Further errors are only counted, because a failing disk can
+/// produce thousands.
+const DAMAGES_MAX: usize = 100;
+
+/// The progress of the current scrub and the time of its next step.
+pub(super) struct Scrubbing<D: Disk> {
+    /// When the next chunk is due. `None` before the first call to `scrub`.
+    due_ns: Option<u64>,
+    is_running: bool,
+    shards: Vec<ShardId>,
+    /// IDs of the current shard's remaining files. Holding the files themselves would keep them on disk after
+    /// a compaction.
+    files: Vec<u64>,
+    shard: Option<ShardId>,
+    file: Option<Scrub<D>>,
+    damages: VecDeque<Error>,
+}
+
+impl<D: Disk> Default for Scrubbing<D> {
+    fn default() -> Self {
+        let (due_ns, is_running, shards, files, shard, damages) = Default::default();
+        Self { due_ns, is_running, shards, files, shard, file: None, damages }
+    }
+}
+
+impl<D: Disk> Store<D> {
+    /// Returns when the next chunk is due, or `None` if no scrub is scheduled.
+    pub(super) fn scrub_due(&self) -> Option<u64> {
+        self.0.scrubbing.borrow().due_ns
+    }
+
+    /// Verifies the next chunk if it is due. Returns whether it was due.
+    pub(super) async fn scrub(&self, now_ns: u64) -> bool {
+        let inner = &*self.0;
+        let interval_ns = inner.options.scrub_interval_ns;
+        if interval_ns == 0 {
+            return false;
+        }
+        // Only background steps call this, one at a time. If a step is canceled, the state is lost and the
+        // next scrub starts from the beginning.
+        let mut scrubbing = inner.scrubbing.take();
+        let due_ns = *scrubbing.due_ns.get_or_insert(now_ns.saturating_add(FIRST_NS.min(interval_ns)));
+        let is_due = now_ns >= due_ns;
+        if is_due {
+            let wait_ns = match self.scrub_piece(&mut scrubbing).await {
+                None => {
+                    scrubbing.is_running = false;
+                    inner.stats.borrow_mut().scrubs += 1;
+                    interval_ns
+                }
+                Some(checked) => self.note_piece(&mut scrubbing, checked),
+            };
+            scrubbing.due_ns = Some(now_ns.saturating_add(wait_ns));
+        }
+        *inner.scrubbing.borrow_mut() = scrubbing;
+        is_due
+    }
+
+    /// Verifies the next chunk and returns its size, or `None` when the scrub is complete.
+    async fn scrub_piece(&self, scrubbing: &mut Scrubbing<D>) -> Option<Result<u64>> {
+        let inner = &*self.0;
+        if !scrubbing.is_running {
+            scrubbing.is_running = true;
+            scrubbing.shards = inner.shards.borrow().keys().copied().collect();
+            scrubbing.shards.sort_unstable_by(|a, b| b.cmp(a));
+        }
+        loop {
+            if let Some(file) = &mut scrubbing.file {
+                if let Some(checked) = file.step(&inner.pace).await {
+                    return Some(checked);
+                }
+                scrubbing.file = None;
+                inner.stats.borrow_mut().scrub_files += 1;
+            }
+            let next = scrubbing.files.pop();
+            if next.is_none() {
+                scrubbing.shard = Some(scrubbing.shards.pop()?);
+            }
+            // There may be thousands of shards without files.
+            inner.pace.spent(LOOKED_UP_NS).await;
+            // Skip shards and files that were dropped or compacted since the scrub began.
+            let shard = scrubbing.shard.and_then(|shard| inner.shards.borrow().get(&shard).cloned());
+            let Some(shard) = shard else {
+                scrubbing.files.clear();
+                continue;
+            };
+            let files = match shard.file_set(&inner.disk, &inner.block_cache).await {
+                Ok(set) => set.files,
+                Err(error) => return Some(Err(error)),
+            };
+            let Some(next) = next else {
+                scrubbing.files = files.iter().rev().map(|file| file.entry.id).collect();
+                continue;
+            };
+            let Some(file) = files.iter().find(|file| file.entry.id == next) else { continue };
+            match file.reader_for_once().await {
+                Ok(reader) => scrubbing.file = Some(Scrub::new(reader)),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+    }
+
+    /// Records the result for a chunk and returns the nanoseconds to wait before the next one.
+    fn note_piece(&self, scrubbing: &mut Scrubbing<D>, checked: Result<u64>) -> u64 {
+        let mut stats = self.0.stats.borrow_mut();
+        let bytes = match checked {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                stats.scrub_damaged += 1;
+                if scrubbing.damages.len() < DAMAGES_MAX {
+                    scrubbing.damages.push_back(error);
+                }
+                0
+            }
+        };
+        stats.scrub_bytes += bytes;
+        bytes.max(PIECE_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
+    }
+
+    /// Returns the shards in which any reader has found a corrupt file since the last call.
+    pub fn take_damaged(&self) -> Vec<ShardRef> {
+        let (files, shards) = (self.0.block_cache.take_damaged(), self.0.shards.borrow());
+        let is_damaged =
+            |folder: &str| files.iter().any(|file| file.rsplit_once('/').is_some_and(|(of, _)| of == folder));
+        let damaged = shards.values().filter(|shard| !files.is_empty() && is_damaged(&shard.folder));
+        damaged.map(|shard| ShardRef { shard: shard.id, group: shard.group }).collect()
+    }
+
+    /// Removes and returns the oldest unread error found by scrubbing.
+    pub fn take_scrub_damage(&self) -> Option<Error> {
+        self.0.scrubbing.borrow_mut().damages.pop_front()
+    }
+}

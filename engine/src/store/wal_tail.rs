@@ -1,0 +1,162 @@
+//! Reads recent writes back from the WAL. A coordinator may stop after sending a write to only some replicas,
+//! in which case the replicas that have the write re-replicate it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::Store;
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::model::{Batch, ShardRef, Version};
+use crate::wal::{Entry, WalReplay};
+
+/// Span of HLC time for which the last writes in an orphaned WAL are retained in memory, because that WAL is
+/// removed at startup.
+const MOMENTS_NS: u64 = 15_000_000_000;
+
+type Write = (ShardRef, Vec<u8>);
+
+/// Maps HLC timestamps to the next WAL sequence number at that time. Holds about one pair per second, oldest
+/// first.
+#[derive(Debug, Default)]
+pub(super) struct Moments(VecDeque<(u64, u64)>);
+
+/// The last writes from the WALs of cores that no longer exist, keyed by HLC timestamp.
+#[derive(Debug, Default)]
+pub(super) struct Inherited(BTreeMap<u64, Vec<Write>>);
+
+impl Inherited {
+    pub fn note(&mut self, shard: ShardRef, batch: &[u8]) {
+        let Some((clock, _)) = Batch::version_of(batch) else { return };
+        self.0.entry(clock).or_default().push((shard, batch.to_vec()));
+        let last = self.0.last_key_value().map_or(0, |(clock, _)| *clock);
+        self.forget(last.saturating_sub(MOMENTS_NS));
+    }
+
+    fn forget(&mut self, before: u64) {
+        self.0 = self.0.split_off(&before);
+    }
+}
+
+impl Moments {
+    /// Records that `next` is the next sequence number at `clock`, and drops the pairs that `settled` makes
+    /// obsolete. Returns the first sequence number to retain, which is 0 until `settled` reaches the first
+    /// recorded timestamp.
+    fn note(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
+        if self.0.is_empty() {
+            self.0.push_back((0, 0));
+        }
+        match self.0.back_mut() {
+            Some((last, sequence)) if *sequence == next => *last = clock,
+            _ => self.0.push_back((clock, next)),
+        }
+        while self.0.get(1).is_some_and(|(clock, _)| *clock <= settled) {
+            self.0.pop_front();
+        }
+        self.first_after(settled)
+    }
+
+    /// Returns a sequence number such that all earlier records were written before `clock`.
+    fn first_after(&self, clock: u64) -> u64 {
+        let noted = self.0.iter().rev().find(|(noted, _)| *noted <= clock);
+        noted.map_or(0, |(_, sequence)| *sequence)
+    }
+}
+
+impl<D: Disk> Store<D> {
+    /// Retains the WAL records written since `settled`, even if they are already in TSM files. Writes from
+    /// other nodes with lower HLC timestamps are known to be fully replicated.
+    ///
+    /// Call this periodically with the current HLC timestamp as `clock`.
+    pub fn keep_since(&self, clock: u64, settled: u64) {
+        if !self.0.inherited.borrow().0.is_empty() {
+            self.0.inherited.borrow_mut().forget(settled);
+        }
+        if let Some(wal) = self.0.wal.get() {
+            wal.hold(self.0.moments.borrow_mut().note(clock, wal.last_sequence() + 1, settled));
+        }
+    }
+
+    /// Returns a reader for the writes received since the HLC timestamp `since`, oldest first.
+    pub async fn recent(&self, since: u64) -> Result<Recent<D>> {
+        let inner = &*self.0;
+        let (first, last) =
+            (inner.moments.borrow().first_after(since), inner.wal.get().map_or(0, |wal| wal.last_sequence()));
+        let mut replay =
+            WalReplay::open(inner.disk.clone(), inner.options.wal_id, inner.options.wal()).await?;
+        replay.keep_only(first..=last);
+        let inherited =
+            inner.inherited.borrow().0.range(since..).flat_map(|(_, writes)| writes).cloned().collect();
+        Ok(Recent { inherited, replay, first, last })
+    }
+}
+
+/// Reads recent writes. See [`Store::wal_tail`].
+pub struct Recent<D: Disk> {
+    inherited: Vec<Write>,
+    replay: WalReplay<D>,
+    first: u64,
+    last: u64,
+}
+
+impl<D: Disk> Recent<D> {
+    /// Returns the next writes whose versions satisfy `wanted`, as shards and encoded batches, or `None` at
+    /// the end.
+    pub async fn next(&mut self, wanted: impl Fn(Version) -> bool) -> Result<Option<Vec<Write>>> {
+        let mut inherited = std::mem::take(&mut self.inherited);
+        inherited.retain(|(_, batch)| Batch::version_of(batch).is_some_and(&wanted));
+        if !inherited.is_empty() {
+            return Ok(Some(inherited));
+        }
+        while let Some(group) = self.replay.next().await? {
+            if group.sequence > self.last {
+                break;
+            }
+            if group.sequence < self.first {
+                continue;
+            }
+            let writes = group.entries.iter().filter_map(|entry| match entry {
+                Entry::Write { shard, group, batch } if Batch::version_of(batch).is_some_and(&wanted) => {
+                    Some((ShardRef { shard: *shard, group: *group }, batch.to_vec()))
+                }
+                _ => None,
+            });
+            let writes: Vec<_> = writes.collect();
+            if !writes.is_empty() {
+                return Ok(Some(writes));
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{BatchBuilder, ShardGroupId, ShardId};
+
+    #[test]
+    fn records_are_kept_until_all_that_came_with_them_is_settled() {
+        let mut moments = Moments::default();
+        assert_eq!(moments.note(100, 5, 0), 0, "no write is known to be replicated yet");
+        assert_eq!(moments.note(200, 9, 90), 0);
+        assert_eq!(moments.note(300, 9, 150), 5, "records written between 100 and 200 may be needed");
+        assert_eq!(moments.note(400, 12, 299), 5, "a record's timestamp may precede its arrival");
+        assert_eq!(moments.note(500, 12, 300), 9);
+        assert_eq!((moments.first_after(300), moments.first_after(600)), (9, 12));
+        assert_eq!(moments.note(600, 12, 600), 12, "an idle core retains nothing");
+    }
+
+    #[test]
+    fn of_cores_that_are_no_more_the_last_moments_are_kept() {
+        let (mut inherited, shard) =
+            (Inherited::default(), ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
+        for second in [3, 1, 20, 18, 30] {
+            inherited.note(shard, BatchBuilder::new().finish(second * 1_000_000_000, 1).as_bytes());
+        }
+        let seconds =
+            |inherited: &Inherited| inherited.0.keys().map(|clock| clock / 1_000_000_000).collect::<Vec<_>>();
+        assert_eq!(seconds(&inherited), [18, 20, 30]);
+        inherited.forget(19_000_000_000);
+        assert_eq!(seconds(&inherited), [20, 30]);
+    }
+}

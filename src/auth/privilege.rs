@@ -1,0 +1,230 @@
+//! Authorization: pure functions that compute the privileges a statement requires and check them against a
+//! user.
+
+use std::fmt;
+
+use tidemark_influxql::ResolvedStatement;
+use tidemark_influxql::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
+use tidemark_meta::{Data, Privilege, UserInfo};
+
+/// A privilege that a statement requires.
+enum Requirement<'a> {
+    Admin,
+    /// A privilege on a database. Only administrators have one on the empty name.
+    Database(Privilege, &'a str),
+}
+
+/// Returns the privileges that a non-admin user needs to run the statement.
+fn required(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
+    use Statement::*;
+    let on_database = |privilege| vec![Requirement::Database(privilege, resolved.database())];
+    let on_sources = |sources| match on_sources(sources) {
+        all if all.is_empty() => on_database(Privilege::Read),
+        all => all,
+    };
+    match resolved.statement() {
+        Select(select) => on_select(select),
+        Explain(explain) => on_select(&explain.select),
+
+        CreateDatabase(_)
+        | DropDatabase { .. }
+        | CreateRetentionPolicy(_)
+        | AlterRetentionPolicy(_)
+        | DropMeasurement { .. }
+        | DropShard { .. }
+        | DropServer { .. }
+        | CreateUser { .. }
+        | DropUser { .. }
+        | SetPassword { .. }
+        | Grant { .. }
+        | GrantAdmin { .. }
+        | Revoke { .. }
+        | RevokeAdmin { .. }
+        | ShowUsers
+        | ShowGrants { .. }
+        | CreateSubscription(_)
+        | DropSubscription { .. }
+        | ShowSubscriptions
+        | ShowShards
+        | ShowShardGroups
+        | ShowServers
+        | ShowReplication
+        | ShowStats { .. }
+        | ShowDiagnostics { .. }
+        | KillQuery { .. } => vec![Requirement::Admin],
+
+        // Without a database, the statement lists the rejected lines of all databases.
+        ShowRejects { .. } if resolved.database().is_empty() => vec![Requirement::Admin],
+        ShowRejects { .. }
+        | Delete(_)
+        | DropSeries(_)
+        | DropRetentionPolicy { .. }
+        | DropContinuousQuery { .. } => on_database(Privilege::Write),
+        CreateContinuousQuery(create) => {
+            on_database(Privilege::Read).into_iter().chain(on_select(&create.select)).collect()
+        }
+
+        // These list several databases. Execution omits those that the user has no access to.
+        ShowDatabases => Vec::new(),
+        ShowMeasurements(show) if matches!(show.on, Some(ShowOn { database: NameOrAll::All, .. })) => {
+            Vec::new()
+        }
+        ShowContinuousQueries | ShowQueries => on_database(Privilege::Read),
+
+        ShowRetentionPolicies { .. } | ShowMeasurements(_) | ShowTagKeys(_) | ShowTagValues(_) => {
+            on_database(Privilege::Read)
+        }
+        ShowSeries(show) => on_sources(&show.sources),
+        ShowFieldKeys(show) => on_sources(&show.sources),
+        ShowCardinality(show) => on_sources(&show.sources),
+    }
+}
+
+fn on_measurement(privilege: Privilege, measurement: &Measurement) -> Requirement<'_> {
+    Requirement::Database(privilege, measurement.database.as_deref().unwrap_or_default())
+}
+
+fn on_sources(sources: &[Source]) -> Vec<Requirement<'_>> {
+    let mut all = Vec::new();
+    for source in sources {
+        match source {
+            Source::Measurement(measurement) => all.push(on_measurement(Privilege::Read, measurement)),
+            Source::Subquery(inner) => all.extend(on_select(inner)),
+        }
+    }
+    all
+}
+
+fn on_select(select: &SelectStatement) -> Vec<Requirement<'_>> {
+    let mut all = on_sources(&select.sources);
+    all.extend(select.target.iter().map(|target| on_measurement(Privilege::Write, &target.measurement)));
+    all
+}
+
+/// An authorization failure. Clients see it prefixed with `error authorizing query: `.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NotAuthorized(String);
+
+impl fmt::Display for NotAuthorized {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Checks that `user` may execute all of these statements. `None` means that the request named no user.
+pub fn authorize(
+    statements: &[ResolvedStatement],
+    user: Option<&UserInfo>,
+    meta: &Data,
+) -> Result<(), NotAuthorized> {
+    if !meta.has_admin() {
+        return match statements.first().map(ResolvedStatement::statement) {
+            Some(Statement::CreateUser { admin: true, .. }) => Ok(()),
+            _ => Err(NotAuthorized("create admin user first or disable authentication".into())),
+        };
+    }
+    let Some(user) = user else {
+        return Err(NotAuthorized("no user provided".into()));
+    };
+    if user.admin {
+        return Ok(());
+    }
+    for statement in statements {
+        for requirement in required(statement) {
+            let missing = match requirement {
+                Requirement::Admin => "admin privilege".to_owned(),
+                Requirement::Database(privilege, name) if !name.is_empty() && user.may(privilege, name) => {
+                    continue;
+                }
+                Requirement::Database(privilege, name) => format!("{} on {name}", privilege.name()),
+            };
+            return Err(NotAuthorized(format!(
+                "{} not authorized to execute statement '{}', requires {missing}",
+                user.name,
+                statement.written()
+            )));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_influxql::{Parameters, parse_query};
+
+    use super::*;
+
+    fn user(privileges: &[(&str, Privilege)]) -> UserInfo {
+        let privileges = privileges.iter().map(|(name, privilege)| (name.to_string(), *privilege)).collect();
+        UserInfo { name: "u".into(), hash: String::new(), admin: false, privileges }
+    }
+
+    fn check(text: &str, database: &str, user: Option<&UserInfo>, admin_exists: bool) -> String {
+        let mut meta = Data::default();
+        if admin_exists {
+            meta.users.push(UserInfo {
+                name: "root".into(),
+                hash: String::new(),
+                admin: true,
+                privileges: vec![],
+            });
+        }
+        let query = parse_query(text, &Parameters::new()).expect("parses");
+        let resolve = |statement| ResolvedStatement::new(statement, database, "");
+        let statements: Vec<_> = query.statements.into_iter().map(resolve).collect();
+        match authorize(&statements, user, &meta) {
+            Ok(()) => "ok".into(),
+            Err(refusal) => refusal.to_string(),
+        }
+    }
+
+    #[test]
+    fn every_statement_names_what_is_missing() {
+        let reader = user(&[("db", Privilege::Read)]);
+        let writer = user(&[("db", Privilege::Write)]);
+        let all = user(&[("db", Privilege::All)]);
+        let refused = |rest: &str| format!("u not authorized to execute statement {rest}");
+        let cases = [
+            ("SELECT a FROM m", &reader, "ok".into()),
+            ("SELECT a FROM m", &all, "ok".into()),
+            ("SELECT a FROM m", &writer, refused("'SELECT a FROM m', requires READ on db")),
+            ("SELECT a FROM x.y.m", &reader, refused("'SELECT a FROM x.y.m', requires READ on x")),
+            (
+                "SELECT a FROM (SELECT a FROM x..m)",
+                &all,
+                refused("'SELECT a FROM (SELECT a FROM x..m)', requires READ on x"),
+            ),
+            ("SELECT a INTO n FROM m", &reader, refused("'SELECT a INTO n FROM m', requires WRITE on db")),
+            ("SELECT a INTO n FROM m", &all, "ok".into()),
+            ("SHOW DATABASES", &user(&[]), "ok".into()),
+            ("SHOW SERIES FROM x..m", &reader, refused("'SHOW SERIES FROM x..m', requires READ on x")),
+            ("SHOW SERIES ON x", &reader, refused("'SHOW SERIES ON x', requires READ on x")),
+            ("DELETE FROM m", &reader, refused("'DELETE FROM m', requires WRITE on db")),
+            ("DELETE FROM m", &writer, "ok".into()),
+            ("SHOW REJECTS", &writer, "ok".into()),
+            ("SHOW REJECTS ON x", &writer, refused("'SHOW REJECTS ON x', requires WRITE on x")),
+            ("SHOW REJECTS", &reader, refused("'SHOW REJECTS', requires WRITE on db")),
+            ("DROP RETENTION POLICY p ON db", &writer, "ok".into()),
+            ("DROP DATABASE db", &all, refused("'DROP DATABASE db', requires admin privilege")),
+            (
+                "CREATE USER a WITH PASSWORD 'x'",
+                &all,
+                refused("'CREATE USER a WITH PASSWORD [REDACTED]', requires admin privilege"),
+            ),
+            ("SHOW SERIES; DROP SHARD 1", &all, refused("'DROP SHARD 1', requires admin privilege")),
+        ];
+        for (text, user, want) in cases {
+            assert_eq!(check(text, "db", Some(user), true), want, "{text}");
+        }
+    }
+
+    #[test]
+    fn without_an_administrator_only_one_may_be_made() {
+        let create = "CREATE USER a WITH PASSWORD 'x' WITH ALL PRIVILEGES";
+        assert_eq!(check(create, "", None, false), "ok");
+        let refusal = "create admin user first or disable authentication";
+        assert_eq!(check("CREATE USER a WITH PASSWORD 'x'", "", None, false), refusal);
+        assert_eq!(check("SHOW DATABASES", "", None, false), refusal);
+        assert_eq!(check("SHOW DATABASES", "", None, true), "no user provided");
+    }
+}

@@ -1,0 +1,343 @@
+//! An on-disk hint queue: a growing journal, plus an in-memory summary of each segment.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use tidemark_engine::disk::{Disk, remove_own_files};
+use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay, remove_journal};
+use tidemark_engine::model::batch::outline;
+use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::task::notify::{Gate, Signal};
+use tidemark_engine::wal::{Entry, entries_of};
+use tidemark_engine::{Error, Result};
+
+use super::gaps::Gap;
+use crate::cluster::replication::watermark::SETTLED_NS;
+
+/// The parent directory of all queues.
+pub const FOLDER: &str = "hints";
+
+/// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
+const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
+
+pub struct Queue<D: Disk> {
+    pub node: NodeId,
+    pub number: u64,
+    pub folder: String,
+    /// True if no corruption was found when the queue was opened.
+    pub was_whole: bool,
+    /// The range of records written shortly before the last shutdown or crash, and the HLC timestamp at which
+    /// that period began.
+    pub last_moments: Option<((u64, u64), u64)>,
+    disk: D,
+    journal: Journal<D>,
+    segments: RefCell<VecDeque<Segment>>,
+    /// The sequence number of the oldest record that the target has not acknowledged.
+    next: Cell<u64>,
+    /// Group commit: appends that arrive during a write are combined into the next record.
+    gathering: RefCell<Rc<Group>>,
+    writing: Gate,
+    /// Raised after each append and on close.
+    pub filled: Signal,
+    is_closed: Cell<bool>,
+    pub counts: Counts,
+}
+
+/// Appends that are committed as one record.
+#[derive(Default)]
+struct Group {
+    record: RefCell<Option<Record>>,
+    written: OnceCell<Result<()>>,
+}
+
+/// A journal segment, which is the unit in which hints are removed.
+struct Segment {
+    /// The sequence number of the first record.
+    first: u64,
+    writes: Kept,
+}
+
+/// A summary of a set of hinted writes.
+#[derive(Default)]
+struct Kept {
+    count: u64,
+    /// The gap that each shard would have if these hints were dropped.
+    gaps: BTreeMap<ShardId, Gap>,
+}
+
+impl Kept {
+    fn of(entries: &[Entry<'_>]) -> Self {
+        let mut kept = Self { count: entries.len() as u64, ..Self::default() };
+        for entry in entries {
+            if let Entry::Write { shard, group, .. } = entry {
+                let clock = outline_of(entry).1;
+                kept.add_gap(Gap { shard: *shard, group: *group, since: clock, until: clock });
+            }
+        }
+        kept
+    }
+
+    fn add_gap(&mut self, gap: Gap) {
+        self.gaps.entry(gap.shard).and_modify(|known| *known = known.and(gap)).or_insert(gap);
+    }
+
+    fn add(&mut self, more: Self) {
+        self.count += more.count;
+        more.gaps.into_values().for_each(|gap| self.add_gap(gap));
+    }
+
+    /// Returns the lowest HLC timestamp of the writes.
+    fn oldest(&self) -> Option<u64> {
+        self.gaps.values().map(|gap| gap.since).min()
+    }
+
+    fn newest(&self) -> u64 {
+        self.gaps.values().map(|gap| gap.until).max().unwrap_or(0)
+    }
+}
+
+/// Counters since startup.
+#[derive(Default)]
+pub struct Counts {
+    pub kept: Cell<u64>,
+    pub kept_points: Cell<u64>,
+    pub dropped: Cell<u64>,
+    pub calls: Cell<u64>,
+    pub calls_failed: Cell<u64>,
+    pub sent_points: Cell<u64>,
+    pub bytes_read: Cell<u64>,
+    pub bytes_written: Cell<u64>,
+}
+
+pub fn add(to: &Cell<u64>, amount: u64) {
+    to.set(to.get() + amount);
+}
+
+/// Returns the gaps that a replica has if it does not receive these writes.
+pub fn gaps_of(entries: &[Entry<'_>]) -> Vec<Gap> {
+    Kept::of(entries).gaps.into_values().collect()
+}
+
+/// Returns an entry's point count and HLC timestamp.
+fn outline_of(entry: &Entry<'_>) -> (u64, u64) {
+    match entry {
+        Entry::Write { batch, .. } => outline(batch).map_or((0, 0), |(version, rows)| (rows, version)),
+        _ => (0, 0),
+    }
+}
+
+/// Returns the target node and number of every queue on disk.
+pub async fn found<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>> {
+    let mut found = Vec::new();
+    for node in disk.list(FOLDER).await?.into_iter().filter(|entry| entry.is_dir) {
+        let Ok(id) = node.name.parse() else { continue };
+        for queue in disk.list(&format!("{FOLDER}/{}", node.name)).await? {
+            found.extend(queue.name.parse().ok().filter(|_| queue.is_dir).map(|number| (NodeId(id), number)));
+        }
+    }
+    Ok(found)
+}
+
+impl<D: Disk> Queue<D> {
+    /// Opens the queue and recovers the hints that were left at the last shutdown.
+    pub async fn open(disk: D, node: NodeId, number: u64) -> Result<Self> {
+        let folder = format!("{FOLDER}/{node}/{number}");
+        let mut replay = Replay::open(disk.clone(), &folder, OPTIONS).await?;
+        let mut segments: VecDeque<Segment> = VecDeque::new();
+        while let Some(record) = replay.next().await? {
+            let entries = entries_of(record.body).unwrap_or_default();
+            note(&mut segments, record.segment.first, Kept::of(&entries));
+        }
+        let (journal, report) = replay.finish(0).await?;
+        for damage in &report.damages {
+            tracing::error!(
+                file = damage.file,
+                offset = damage.offset,
+                reason = damage.what,
+                "hint queue is corrupt"
+            );
+        }
+        let next = segments.front().map_or(journal.next_sequence(), |oldest| oldest.first);
+        let newest = segments.iter().map(|segment| segment.writes.newest()).max();
+        let since = newest.unwrap_or(0).saturating_sub(SETTLED_NS);
+        let late = segments.iter().find(|segment| segment.writes.newest() >= since);
+        Ok(Self {
+            last_moments: late.map(|segment| ((segment.first, journal.next_sequence() - 1), since)),
+            node,
+            number,
+            folder,
+            was_whole: report.damages.is_empty(),
+            disk,
+            journal,
+            segments: RefCell::new(segments),
+            next: Cell::new(next),
+            gathering: RefCell::default(),
+            writing: Gate::new(),
+            filled: Signal::new(),
+            is_closed: Cell::new(false),
+            counts: Counts::default(),
+        })
+    }
+
+    /// Appends a record, which is durable when this returns.
+    pub async fn append(&self, record: Record) -> Result<()> {
+        let group = Rc::clone(&self.gathering.borrow());
+        match &mut *group.record.borrow_mut() {
+            Some(gathered) => gathered.extend_from_slice(record.body()),
+            none => *none = Some(record),
+        }
+        let _inside = self.writing.enter().await;
+        if let Some(written) = group.written.get() {
+            return written.clone();
+        }
+        self.gathering.take();
+        let gathered = group.record.take();
+        let written = match gathered {
+            Some(record) => self.write(record).await,
+            // The task that was writing this group was canceled.
+            None => Err(Error::Cancelled),
+        };
+        let _ = group.written.set(written.clone());
+        written
+    }
+
+    async fn write(&self, record: Record) -> Result<()> {
+        let bytes = record.body_len() as u64;
+        let entries = entries_of(record.body()).unwrap_or_default();
+        let writes = Kept::of(&entries);
+        let points = entries.iter().map(|entry| outline_of(entry).0).sum();
+        let appended = self.journal.append_record(record).await?;
+        add(&self.counts.kept, writes.count);
+        note(&mut self.segments.borrow_mut(), appended.segment.first, writes);
+        add(&self.counts.kept_points, points);
+        add(&self.counts.bytes_written, bytes);
+        self.filled.raise();
+        Ok(())
+    }
+
+    /// Returns the inclusive range of unacknowledged records, or `None` if there are none.
+    pub fn unsent(&self) -> Option<(u64, u64)> {
+        let (next, end) = (self.next.get(), self.journal.next_sequence());
+        (next < end).then(|| (next, end - 1))
+    }
+
+    /// Opens a reader for an inclusive range of records. Appends may continue concurrently.
+    pub async fn read(&self, (first, last): (u64, u64)) -> Result<Replay<D>> {
+        let mut replay = Replay::open(self.disk.clone(), &self.folder, OPTIONS).await?;
+        replay.keep_only(first..=last);
+        Ok(replay)
+    }
+
+    /// Marks all records up to and including `through` as delivered.
+    pub async fn taken(&self, through: u64) -> Result<()> {
+        self.next.set(self.next.get().max(through + 1));
+        if self.unsent().is_none() {
+            // The queue is empty, so free all of its disk space.
+            self.journal.rest().await?;
+        }
+        self.release().await
+    }
+
+    async fn release(&self) -> Result<()> {
+        let next = self.next.get();
+        match self.journal.release(next).await {
+            // The next release tries again. Until then a restart sends these hints again, which is harmless.
+            Err(error) if error.is_failed_removal() => tracing::warn!(%error, "failed to remove sent hints"),
+            released => released?,
+        }
+        let mut segments = self.segments.borrow_mut();
+        while segments.get(1).is_some_and(|second| second.first <= next) {
+            segments.pop_front();
+        }
+        if next == self.journal.next_sequence() {
+            segments.clear();
+        }
+        Ok(())
+    }
+
+    /// Seals the oldest segment, and returns its first sequence number and the gaps that dropping it would
+    /// leave.
+    pub async fn oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
+        if self.segments.borrow().len() == 1 {
+            self.journal.roll().await?;
+        }
+        let segments = self.segments.borrow();
+        Ok(segments.front().map(|oldest| (oldest.first, oldest.writes.gaps.values().copied().collect())))
+    }
+
+    /// Drops the oldest segment if it still starts at sequence number `first`.
+    pub async fn drop_oldest(&self, first: u64, why: &str) -> Result<()> {
+        let dropped = {
+            let mut segments = self.segments.borrow_mut();
+            let Some(oldest) = segments.pop_front_if(|oldest| oldest.first == first) else { return Ok(()) };
+            let end = segments.front().map_or(self.journal.next_sequence(), |next| next.first);
+            self.next.set(self.next.get().max(end));
+            oldest.writes.count
+        };
+        add(&self.counts.dropped, dropped);
+        tracing::warn!(
+            node = %self.node,
+            writes = dropped,
+            reason = why,
+            "dropped hints; the node will fetch these writes from other replicas"
+        );
+        self.release().await
+    }
+
+    /// Returns true if all writes in the oldest segment are older than `time_ns`.
+    pub fn is_older_than(&self, time_ns: i64) -> bool {
+        self.segments.borrow().front().is_some_and(|oldest| (oldest.writes.newest() as i64) < time_ns)
+    }
+
+    /// Returns the lowest HLC timestamp in the segments that are not fully delivered.
+    pub fn oldest(&self) -> Option<u64> {
+        self.segments.borrow().iter().filter_map(|segment| segment.writes.oldest()).min()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        if self.segments.borrow().is_empty() { 0 } else { self.journal.live_bytes() }
+    }
+
+    pub fn values(&self) -> Vec<(&'static str, u64)> {
+        let counts = &self.counts;
+        let waiting = self.segments.borrow().iter().map(|segment| segment.writes.count).sum();
+        vec![
+            ("bytesRead", counts.bytes_read.get()),
+            ("bytesWritten", counts.bytes_written.get()),
+            ("queueBytes", self.bytes()),
+            ("queueDepth", waiting),
+            ("writeDropped", counts.dropped.get()),
+            ("writeNodeReq", counts.calls.get()),
+            ("writeNodeReqFail", counts.calls_failed.get()),
+            ("writeNodeReqPoints", counts.sent_points.get()),
+            ("writeShardReq", counts.kept.get()),
+            ("writeShardReqPoints", counts.kept_points.get()),
+        ]
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
+    pub async fn close(&self) -> Result<()> {
+        self.is_closed.set(true);
+        self.filled.raise();
+        self.journal.close().await
+    }
+
+    /// Closes the queue and deletes its files.
+    pub async fn remove(&self) -> Result<()> {
+        self.close().await?;
+        remove_journal(&self.disk, &self.folder).await?;
+        remove_own_files(&self.disk, &format!("{FOLDER}/{}", self.node), |_| false).await?;
+        Ok(())
+    }
+}
+
+fn note(segments: &mut VecDeque<Segment>, first: u64, writes: Kept) {
+    match segments.back_mut() {
+        Some(segment) if segment.first == first => segment.writes.add(writes),
+        _ => segments.push_back(Segment { first, writes }),
+    }
+}

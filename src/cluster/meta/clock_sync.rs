@@ -1,0 +1,156 @@
+//! Keeps the hybrid logical clock (HLC) from going backward across restarts, regardless of the wall clock.
+//!
+//! A replica treats a write below its watermark as a duplicate. If a node started with its clock behind, its
+//! writes would be acknowledged and then discarded. Before serving, a node therefore adopts the clock of any
+//! peer whose clock is initialized. If no peer responds, it starts from its *ceiling*: a persisted upper
+//! bound that is some seconds ahead and that no watermark passes (see [`watch`](crate::cluster::replication::watermark)). The ceiling
+//! is the last resort, because writes from a node that is ahead win over later writes until its peers have
+//! observed its clock.
+//!
+//! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
+//! timestamp, or `None` if its clock is not initialized yet.
+
+use std::time::Duration;
+
+use tidemark_engine::Result;
+use tidemark_engine::disk::Disk;
+use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_engine::model::binary::{bytes_of, whole};
+use tidemark_engine::task::join::together;
+
+use super::raft_transport::CatalogueCalls;
+use crate::cluster::{Call, Nodes};
+use crate::cores::Cores;
+
+/// Holds a journal whose last record is the ceiling. Does not exist if the node has never had peers.
+const FOLDER: &str = "ceiling";
+
+/// The ceiling is set `CEILING_LEAD_NS` ahead of the clock when the clock is within `CEILING_MARGIN_NS` of
+/// it.
+const AHEAD_NS: u64 = 30_000_000_000;
+const NEAR_NS: u64 = 10_000_000_000;
+
+/// Size at which the journal is replaced by its last record: about once an hour.
+const JOURNAL_BYTES_MAX: u64 = 1 << 20;
+
+/// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
+const ANSWER_MAX: Duration = Duration::from_millis(400);
+
+/// Initializes the clock. Must run on core 0 before any version is assigned.
+pub async fn set<D: Disk>(cores: &Cores, nodes: &dyn Nodes, calls: &CatalogueCalls, disk: &D) -> Result<()> {
+    let others = calls.present().nodes.into_iter().filter(|node| node.id.0 != cores.node());
+    let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
+    if !exchange(cores, nodes, &addresses).await && !disk.list(FOLDER).await?.is_empty() {
+        let (journal, ceiling) = open(disk).await?;
+        journal.close().await?;
+        cores.see_clock(ceiling);
+    }
+    calls.tell_clock_of(cores);
+    // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
+    exchange(cores, nodes, &addresses).await;
+    Ok(())
+}
+
+/// Sends this node's timestamp to the peers and observes theirs. Returns true if any peer returned one.
+async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> bool {
+    let ask = async |address: &String| {
+        let call = nodes.call_at(address.clone(), Call::Clock, bytes_of(&cores.version().0), ANSWER_MAX);
+        let answer = cores.runtime().timeout(ANSWER_MAX, call).await?.ok()?;
+        whole::<Option<u64>>(&answer).ok()?.inspect(|clock| cores.see_clock(*clock))
+    };
+    together(addresses.iter().map(ask).collect()).await.iter().any(Option::is_some)
+}
+
+/// Handles [`RpcMethod::SyncClock`]. `cores` is `None` until the clock is initialized. Returns `None` if the
+/// request cannot be decoded.
+pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
+    let clock = whole(body).ok()?;
+    Some(bytes_of(&cores.map(|cores| {
+        cores.see_clock(clock);
+        cores.version().0
+    })))
+}
+
+/// Keeps the persisted ceiling ahead of the clock. Runs on core 0 until shutdown.
+pub async fn keep_ceiling<D: Disk>(cores: Cores, disk: D) {
+    let (mut journal, mut has_failed) = (None, false);
+    loop {
+        let (data, clock) = (cores.view().current(), cores.version().0);
+        if data.nodes.len() < 2 {
+            cores.view().reached(data.index + 1).await;
+            continue;
+        }
+        if cores.ceiling() < clock.saturating_add(NEAR_NS) {
+            let ceiling = clock.saturating_add(AHEAD_NS);
+            let saved = save(&disk, &mut journal, ceiling).await;
+            match &saved {
+                Ok(()) => cores.set_ceiling(ceiling),
+                Err(_) if has_failed => {}
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "failed to persist the clock's upper bound; files retain row versions until a retry \
+                         succeeds"
+                    )
+                }
+            }
+            has_failed = saved.is_err();
+        }
+        cores.runtime().beat().await;
+    }
+}
+
+/// Appends a ceiling, which costs one block. `cached` holds the journal between calls. After an error, the
+/// next call reopens it.
+async fn save<D: Disk>(disk: &D, kept: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
+    let journal = match kept.take() {
+        Some(journal) => journal,
+        None => open(disk).await?.0,
+    };
+    let body = bytes_of(&ceiling);
+    if journal.live_bytes() < JOURNAL_BYTES_MAX {
+        journal.append(&body).await?;
+    } else {
+        journal.rewrite(&[&body]).await?;
+    }
+    *kept = Some(journal);
+    Ok(())
+}
+
+async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, u64)> {
+    let mut ceiling = 0;
+    let take = |_, body: &[u8]| {
+        ceiling = whole(body).unwrap_or(ceiling);
+        Ok(())
+    };
+    let (journal, report) = Journal::open(disk.clone(), FOLDER, JournalOptions::growing(), take).await?;
+    for damage in &report.damages {
+        tracing::error!(
+            file = damage.file,
+            offset = damage.offset,
+            reason = damage.what,
+            "the persisted clock upper bound is corrupt"
+        );
+    }
+    Ok((journal, ceiling))
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use tidemark_engine::disk::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn saving_the_ceiling_is_one_write_and_takes_bounded_room() {
+        futures_lite::future::block_on(async {
+            let (disk, mut journal) = (SimDisk::new(1), None);
+            for ceiling in 1..=600 {
+                save(&disk, &mut journal, ceiling).await.expect("saved");
+                assert!(disk.used_bytes() <= JOURNAL_BYTES_MAX);
+            }
+            assert!(disk.changes() < 650, "{} changes", disk.changes());
+            assert_eq!(open(&disk.crash()).await.expect("opens").1, 600);
+        });
+    }
+}

@@ -1,0 +1,59 @@
+//! Credentials and identity for connections between nodes.
+
+use std::sync::Arc;
+
+use tidemark_engine::model::NodeId;
+use tidemark_net::mux::handshake::Secret;
+use tidemark_runtime::Gauges;
+
+use super::log_limit::Told;
+
+/// Authentication settings for the RPC port, shared by all cores. Without a secret or TLS, the port must not
+/// be reachable from other hosts.
+#[derive(Clone, Default)]
+pub struct Access {
+    pub secret: Option<Secret>,
+    pub tls: Option<NodeTls>,
+    /// Limits how often connection failures are logged.
+    pub told: Told,
+    pub name: Name,
+}
+
+/// The cluster ID and this node's ID, each 0 until assigned. All cores share them, because any core may have
+/// to perform a handshake.
+#[derive(Clone)]
+pub struct Name {
+    cluster: Gauges,
+    node: Gauges,
+}
+
+impl Default for Name {
+    fn default() -> Self {
+        Self { cluster: Gauges::new(1), node: Gauges::new(1) }
+    }
+}
+
+impl Name {
+    pub fn set(&self, cluster: u64, node: NodeId) {
+        self.cluster.set(0, cluster);
+        self.node.set(0, node.0);
+    }
+
+    pub fn get(&self) -> (u64, NodeId) {
+        (self.cluster.max(), NodeId(self.node.max()))
+    }
+}
+
+impl Access {
+    /// Returns true if peers are not authenticated.
+    pub fn is_open(&self) -> bool {
+        self.secret.is_none() && self.tls.is_none()
+    }
+}
+
+/// Mutual TLS: both sides present certificates signed by the same CA.
+#[derive(Clone)]
+pub struct NodeTls {
+    pub server: Arc<rustls::ServerConfig>,
+    pub client: Arc<rustls::ClientConfig>,
+}

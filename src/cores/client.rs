@@ -1,0 +1,258 @@
+//! Typed wrappers that send a [`CoreRequest`] and unpack its reply.
+
+use std::time::Duration;
+
+use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::scan::request::{CatalogReply, CatalogRequest};
+use tidemark_engine::stats::ShardsStats;
+use tidemark_engine::store::{ShardWrite, WriteOutcome};
+use tidemark_engine::task::join::together;
+use tidemark_engine::{Error, Result};
+use tidemark_meta::{Command, MetaError, Outcome};
+use tidemark_query::Reject;
+use tidemark_runtime::host;
+
+use super::{
+    CoreReply, CoreRequest, CoreStats, Cores, Debts, FileRequest, KillOutcome, LateMark, LateWatch,
+    QueryInfo, Remembered, SenderCount, StatementStats, TaggedStats, placement,
+};
+
+/// A core that does not respond within this time is reported as unhealthy.
+const CORE_ANSWER_MAX: Duration = Duration::from_secs(2);
+
+impl Cores {
+    /// Writes batches to shards owned by `core`. The data is durable on success.
+    pub async fn write(&self, core: usize, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
+        match self.call(core, CoreRequest::Write { writes }).await? {
+            CoreReply::Written(outcomes) => outcomes,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Registers fields with the shard group's type authority core and returns their authoritative types.
+    pub async fn register_fields(
+        &self,
+        group: ShardGroupId,
+        asked: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        let core = placement::registrar_of(group, self.count());
+        match self.call(core, CoreRequest::RegisterFields { group, asked }).await? {
+            CoreReply::Fields(fields) => fields,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns the requested fields that this node knows, with their registered types.
+    pub async fn known_fields(
+        &self,
+        group: ShardGroupId,
+        asked: Vec<FieldDefinition>,
+    ) -> Result<Vec<FieldDefinition>> {
+        let core = placement::registrar_of(group, self.count());
+        match self.call(core, CoreRequest::KnownFields { group, asked }).await? {
+            CoreReply::Fields(fields) => fields,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Frees a measurement's field types in a shard group on all cores. The type authority goes first,
+    /// because other cores would otherwise fetch the types from it again.
+    pub async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+        let forget = |core| {
+            self.ask(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
+        };
+        let registrar = placement::registrar_of(group, self.count());
+        forget(registrar).await?;
+        let others = (0..self.count()).filter(|core| *core != registrar);
+        together(others.map(forget).collect()).await.into_iter().collect()
+    }
+
+    pub async fn catalog(&self, core: usize, request: CatalogRequest) -> Result<CatalogReply> {
+        match self.call(core, CoreRequest::Catalog(request)).await? {
+            CoreReply::Catalog(reply) => reply,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns a core's pending replication, or `None` while the core is still loading its hints.
+    pub async fn debts(&self, core: usize) -> Result<Option<Debts>> {
+        match self.call(core, CoreRequest::Debts).await? {
+            CoreReply::Debts(debts) => Ok(debts),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.
+    pub async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
+        match self.call(core, CoreRequest::File(request)).await? {
+            CoreReply::File(answer) => answer,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Makes a core store hints, for all other owners, of the writes that it received from node `from` at or
+    /// after HLC timestamp `since`. Returns the number of writes.
+    pub async fn hand_on(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
+        match self.call(core, CoreRequest::HandOn { from, since }).await? {
+            CoreReply::HandedOn(count) => count,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Sends a request whose reply carries only success or failure.
+    pub async fn ask(&self, core: usize, request: CoreRequest) -> Result<()> {
+        match self.call(core, request).await? {
+            CoreReply::Done(done) => done,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Sends a request to all other cores and waits for them. Errors are ignored, because the process exits
+    /// if a core dies.
+    pub async fn ask_others(&self, request: impl Fn() -> CoreRequest) {
+        let others = (0..self.count()).filter(|&core| core != self.this());
+        let _ = together(others.map(|core| self.ask(core, request())).collect()).await;
+    }
+
+    pub async fn stats(&self, core: usize) -> Result<CoreStats> {
+        match self.call(core, CoreRequest::Stats).await? {
+            CoreReply::Stats(stats) => Ok(*stats),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns the queries that are running on a core.
+    pub async fn queries(&self, core: usize) -> Result<Vec<QueryInfo>> {
+        match self.call(core, CoreRequest::Queries).await? {
+            CoreReply::Queries(queries) => Ok(queries),
+            _ => Err(mismatch()),
+        }
+    }
+
+    pub async fn kill_query(&self, core: usize, id: u64) -> Result<KillOutcome> {
+        match self.call(core, CoreRequest::KillQuery { id }).await? {
+            CoreReply::Killed(outcome) => Ok(outcome),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Replaces a core's late-point watches and returns the marks recorded for the previous ones.
+    pub async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
+        match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
+            CoreReply::Late(marks) => Ok(marks),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Runs continuous queries as if the current time were `time`. An empty name matches everything.
+    pub async fn run_continuous_queries(
+        &self,
+        database: String,
+        name: String,
+        time: i64,
+    ) -> Result<Result<(), String>> {
+        match self.call(0, CoreRequest::RunContinuousQueries { database, name, time }).await? {
+            CoreReply::Ran(ran) => Ok(ran),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Starts or stops counting requests per client on a core, and returns the counts so far.
+    pub async fn count_senders(&self, core: usize, begin: bool) -> Result<Vec<SenderCount>> {
+        match self.call(core, CoreRequest::CountSenders(begin)).await? {
+            CoreReply::Senders(counts) => Ok(counts),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns a core's tagged statistics.
+    pub async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
+        match self.call(core, CoreRequest::TaggedStats).await? {
+            CoreReply::Tagged(stats) => Ok(stats),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns the cost statistics of the statements that a core coordinated.
+    pub async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
+        match self.call(core, CoreRequest::StatementStats).await? {
+            CoreReply::Statements(stats) => Ok(stats),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns the node's history since `since_ms`. The node retains one hour.
+    pub async fn remembered(&self, since_ms: i64) -> Result<Remembered> {
+        match self.call(0, CoreRequest::Remembered { since_ms }).await? {
+            CoreReply::Remembered(remembered) => Ok(*remembered),
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns the node's rejected lines, newest first. An empty name selects all databases.
+    pub async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
+        match self.call(0, CoreRequest::Rejects { database }).await? {
+            CoreReply::Rejects(rejects) => rejects,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Returns the problems that prevent this node from writing: at most one for the process and one per
+    /// core.
+    pub async fn troubles(&self) -> Vec<String> {
+        let checks = (0..self.count()).map(|core| async move {
+            let asked = self.ask(core, CoreRequest::CheckWritable);
+            match self.runtime().timeout(CORE_ANSWER_MAX, asked).await {
+                Some(Ok(())) => None,
+                Some(Err(error)) => Some(format!("core {core}: {error}")),
+                None => Some(format!("core {core} is not responding")),
+            }
+        });
+        let of_cores = together(checks.collect()).await.into_iter().flatten();
+        host::short_of_files().into_iter().chain(of_cores).collect()
+    }
+
+    /// Returns statistics for the given shards of a core.
+    pub async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
+        match self.call(core, CoreRequest::ShardStats(shards)).await? {
+            CoreReply::Shards(stats) => stats,
+            _ => Err(mismatch()),
+        }
+    }
+
+    /// Proposes a metadata change. On success, every core of this node has the new metadata.
+    pub async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
+        match self.call(0, CoreRequest::Propose(command)).await {
+            Ok(CoreReply::Proposed(outcome)) => outcome,
+            Ok(_) => Err(MetaError::Unavailable(mismatch().to_string())),
+            Err(error) => Err(MetaError::Unavailable(error.to_string())),
+        }
+    }
+
+    /// Returns the metadata leader, if this node knows one. The leader also runs cluster-wide tasks.
+    pub async fn leader(&self) -> Option<NodeId> {
+        match self.call(0, CoreRequest::Leader).await {
+            Ok(CoreReply::Leader(leader)) => leader,
+            _ => None,
+        }
+    }
+
+    /// Returns whether this node is the leader and therefore runs cluster-wide tasks.
+    pub async fn leads(&self) -> bool {
+        self.leader().await == Some(NodeId(self.node()))
+    }
+
+    /// Waits up to one second for this node's metadata to catch up with the leader's. Call this before
+    /// reporting that an object does not exist. Returns immediately in a single-node cluster.
+    pub async fn catch_up(&self) {
+        if self.view().current().nodes.len() > 1 {
+            // If the leader does not respond, fall back to the local metadata.
+            let _ = self.ask(0, CoreRequest::CatchUp).await;
+        }
+    }
+}
+
+fn mismatch() -> Error {
+    Error::Invalid("BUG: a core's reply does not match the request".to_owned())
+}

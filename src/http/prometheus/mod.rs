@@ -1,0 +1,427 @@
+//! Prometheus remote write and read (`/api/v1/prom/write`, `/api/v1/prom/read`), in Snappy-compressed
+//! protobuf.
+//!
+//! As in InfluxDB, each sample becomes a point in the measurement named after its metric. Every label,
+//! including the name, becomes a tag, and the value is stored in the float field `value`.
+
+mod message;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::Response;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
+use prost::Message;
+use tidemark_engine::model::Value;
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_influxql::ast::*;
+use tidemark_line_protocol::{Points, Precision};
+use tidemark_net::http1::{Answer, RequestBody};
+use tidemark_net::pool::Reservation;
+use tidemark_query::error::{QueryError, Result as QueryResult};
+use tidemark_query::result::{Cell, ResultSink, Series};
+
+use super::rejects::senders;
+use super::write::Target;
+use super::{Head, Http, reply};
+use crate::auth::privilege;
+use crate::cores::counters;
+use crate::error::ApiError;
+use crate::statement::executor::Asked;
+use crate::write::{WriteError, WriteRequest, Written};
+use message::{Label, LabelMatcher, MatcherKind, Query, ReadRequest, ReadResponse, Sample, TimeSeries};
+
+/// The label that holds a metric's name.
+const NAME: &str = "__name__";
+
+/// Measurement of samples without a name.
+const NO_NAME: &str = "prom_metric_not_specified";
+
+const FIELD: &[u8] = b"value";
+
+/// Approximate size of the batches in which samples are written.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Estimated time to convert one series and its samples, in nanoseconds.
+const SERIES_NS: u64 = 1_000;
+
+/// The message type of remote write 1.0, as named in `Content-Type`.
+const WRITE_REQUEST: &str = "prometheus.WriteRequest";
+
+/// Memory per sample or label of a response, including its encoded form.
+const SAMPLE_BYTES: u64 = 48;
+
+const PROTOBUF: HeaderValue = HeaderValue::from_static("application/x-protobuf");
+
+impl Http {
+    /// Handles a remote write. As in InfluxDB, NaN, infinities and native histograms are dropped and counted.
+    pub(crate) async fn prometheus_write(
+        self: &Rc<Self>,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Response<Answer>, ApiError> {
+        let _place = self.throttle.enter(self.cores.runtime()).await?;
+        let counters = self.cores.counters();
+        counters::add(&counters.prometheus_writes, 1);
+        let user = self.authenticate(head).await?;
+        check_message(head.header(CONTENT_TYPE))?;
+        let target = Target {
+            database: head.parameters.get("db"),
+            retention_policy: head.parameters.get("rp"),
+            precision: Precision::Nanosecond,
+        };
+        let consistency = self.authorized_target(head, &target, user).await?;
+        let (bytes, _room) = self.snappy_body(head, body).await?;
+        let message = message::WriteRequest::decode(bytes).map_err(bad_message)?;
+        let request = self.request(&target, consistency, head);
+        self.count(self.write_series(head, &request, &message.timeseries).await)?;
+        Ok(reply::no_content())
+    }
+
+    /// Writes the samples in batches, continuing after a failed batch.
+    async fn write_series(
+        &self,
+        head: &Head,
+        request: &WriteRequest<'_>,
+        all: &[TimeSeries],
+    ) -> Result<Written, WriteError> {
+        let (mut sum, mut points, pace) = (Sum::default(), Points::new(request.validate_keys), Pace::new());
+        let mut left_out = 0;
+        for series in all {
+            let at = points.series(name(&series.labels).as_bytes(), series.labels.iter().map(Label::tag));
+            for sample in &series.samples {
+                if sample.value.is_finite() {
+                    let timestamp = sample.timestamp.saturating_mul(1_000_000);
+                    points.add(at, timestamp, [(FIELD, Value::Float(sample.value))]);
+                } else {
+                    left_out += 1;
+                }
+            }
+            left_out += series.histograms.len() as u64;
+            if points.bytes() >= PIECE_BYTES {
+                let piece = std::mem::replace(&mut points, Points::new(request.validate_keys));
+                sum.add(self.write_piece(head, request, piece).await);
+            }
+            pace.spent(SERIES_NS).await;
+        }
+        counters::add(&self.cores.counters().prometheus_samples_left_out, left_out);
+        sum.add(self.write_piece(head, request, points).await);
+        sum.all()
+    }
+
+    async fn write_piece(
+        &self,
+        head: &Head,
+        request: &WriteRequest<'_>,
+        points: Points,
+    ) -> Result<Written, WriteError> {
+        let written = self.writer.write_points(request, &points).await;
+        self.writer.rejects.note_points(request, &written, points, || senders(head));
+        written
+    }
+
+    /// Handles a remote read with a single query.
+    pub(crate) async fn prometheus_read(
+        self: &Rc<Self>,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Response<Answer>, ApiError> {
+        counters::add(&self.cores.counters().prometheus_reads, 1);
+        let user = match self.config.http.auth_enabled {
+            false => None,
+            true => self.authenticate(head).await?,
+        };
+        let cancellation = body.cancellation();
+        let (bytes, room) = self.snappy_body(head, body).await?;
+        cancellation.allow();
+        let request = ReadRequest::decode(bytes).map_err(bad_message)?;
+        drop(room);
+        let [query] = request.queries.as_slice() else {
+            return Err(ApiError::bad_request(
+                "Prometheus read endpoint currently only supports one query at a time",
+            ));
+        };
+        let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
+        let (statement, names) = select(query, database, policy).map_err(ApiError::bad_request)?;
+        let asked = Asked { database: database.to_owned(), user, ..Asked::default() };
+        let statement = asked.resolve(statement);
+        if self.config.http.auth_enabled {
+            let data = self.cores.view().current();
+            privilege::authorize(std::slice::from_ref(&statement), asked.user.as_ref(), &data)
+                .map_err(|refusal| ApiError::forbidden(format!("error authorizing query: {refusal}")))?;
+        }
+        let mut sink = SeriesSink { names, room: self.bodies.empty(), series: Vec::new() };
+        self.executor
+            .execute(&statement, &asked, &mut sink)
+            .await
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let SeriesSink { room: _room, series, .. } = sink;
+        let answer = ReadResponse { results: vec![message::QueryResult { timeseries: series }] };
+        let compressed = snap::raw::Encoder::new()
+            .compress_vec(&answer.encode_to_vec())
+            .map_err(|error| ApiError::internal(error.to_string()))?;
+        let mut reply = reply::whole(200, PROTOBUF, compressed);
+        reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
+        Ok(reply)
+    }
+
+    /// Decompresses the body, after reserving memory for its declared size.
+    async fn snappy_body(&self, head: &Head, body: RequestBody) -> Result<(Bytes, Reservation), ApiError> {
+        let compressed = self.body(head, body).await?;
+        let bad = |error: snap::Error| ApiError::bad_request(error.to_string());
+        let length = snap::raw::decompress_len(&compressed).map_err(bad)?;
+        let limit = self.config.http.max_body_size.0;
+        // The decoded message needs about as much memory again as its bytes.
+        let needed = 2 * length as u64;
+        if (limit > 0 && length as u64 > limit) || compressed.reserved() + needed > self.bodies.limit() {
+            return Err(ApiError::body_too_large());
+        }
+        let room = self.bodies.try_reserve(needed)?;
+        let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(bad)?;
+        Ok((bytes.into(), room))
+    }
+}
+
+fn bad_message(error: prost::DecodeError) -> ApiError {
+    ApiError::bad_request(error.to_string())
+}
+
+/// The combined outcome of a request's batches.
+#[derive(Default)]
+struct Sum {
+    written: u64,
+    dropped: u64,
+    reason: Option<String>,
+    /// The first error other than a partial write. After it, the stored points are unknown.
+    failure: Option<WriteError>,
+}
+
+impl Sum {
+    fn add(&mut self, piece: Result<Written, WriteError>) {
+        match piece {
+            Ok(piece) => self.written += piece.points,
+            Err(WriteError::Partial { reason, dropped, written }) => {
+                self.written += written;
+                self.dropped += dropped;
+                self.reason.get_or_insert(reason);
+            }
+            Err(error) => _ = self.failure.get_or_insert(error),
+        }
+    }
+
+    fn all(self) -> Result<Written, WriteError> {
+        let Self { written, dropped, reason, failure } = self;
+        match (failure, reason) {
+            (Some(error), _) => Err(error),
+            (None, None) => Ok(Written { points: written }),
+            (None, Some(reason)) => Err(WriteError::Partial { reason, dropped, written }),
+        }
+    }
+}
+
+/// Rejects remote write 2.0, which uses the same headers but would decode as an empty 1.0 message.
+fn check_message(content_type: &str) -> Result<(), ApiError> {
+    let mut parameters = content_type.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
+    let proto = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("proto"));
+    match proto.map(|(_, value)| value.trim().trim_matches('"')) {
+        None | Some(WRITE_REQUEST) => Ok(()),
+        Some(other) => Err(ApiError::new(
+            415,
+            format!(
+                "{other} is not supported: set `protobuf_message: {WRITE_REQUEST}` in the sender's \
+                 remote_write"
+            ),
+        )),
+    }
+}
+
+/// Returns the metric name.
+fn name(labels: &[Label]) -> &str {
+    labels.iter().rev().find(|label| label.name == NAME).map_or(NO_NAME, |label| &label.value)
+}
+
+impl Label {
+    fn tag(&self) -> (&[u8], &[u8]) {
+        (self.name.as_bytes(), self.value.as_bytes())
+    }
+}
+
+/// A matcher on the metric name.
+enum NameMatcher {
+    /// The flag is true for `=` and false for `!=`.
+    Text(String, bool),
+    /// The flag is true for `=~` and false for `!~`.
+    Pattern(regex::bytes::Regex, bool),
+}
+
+impl NameMatcher {
+    fn of(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Self, String> {
+        let pattern = || {
+            regex::bytes::Regex::new(&anchored(&matcher.value)?.pattern).map_err(|error| error.to_string())
+        };
+        Ok(match kind {
+            MatcherKind::Equal => Self::Text(matcher.value.clone(), true),
+            MatcherKind::NotEqual => Self::Text(matcher.value.clone(), false),
+            MatcherKind::Matches => Self::Pattern(pattern()?, true),
+            MatcherKind::NotMatches => Self::Pattern(pattern()?, false),
+        })
+    }
+
+    fn takes(&self, name: &[u8]) -> bool {
+        match self {
+            Self::Text(text, wanted) => (text.as_bytes() == name) == *wanted,
+            Self::Pattern(pattern, wanted) => pattern.is_match(name) == *wanted,
+        }
+    }
+}
+
+/// Translates a query into a SELECT and filters on measurement names. Any measurement can be read as a
+/// metric.
+fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec<NameMatcher>), String> {
+    let mut name = MeasurementName::Regex(Regex { pattern: ".*".to_owned() });
+    let (mut conditions, mut names) = (Vec::new(), Vec::new());
+    for matcher in &query.matchers {
+        let kind = MatcherKind::try_from(matcher.kind)
+            .map_err(|_| format!("unknown match type {}", matcher.kind))?;
+        if matcher.name != NAME {
+            conditions.push(condition(matcher, kind)?);
+            continue;
+        }
+        // One name matcher determines the FROM clause. An exact name is preferred.
+        match (kind, &name) {
+            (MatcherKind::Equal, _) => name = MeasurementName::Name(matcher.value.clone()),
+            (MatcherKind::Matches, MeasurementName::Regex(_)) => {
+                name = MeasurementName::Regex(anchored(&matcher.value)?);
+            }
+            _ => {}
+        }
+        names.push(NameMatcher::of(matcher, kind)?);
+    }
+    let time = |op, ms: i64| Expr::binary(op, Expr::var("time"), Expr::Time(ms.saturating_mul(1_000_000)));
+    conditions.push(time(BinaryOp::GreaterEqual, query.start_timestamp_ms));
+    conditions.push(time(BinaryOp::LessEqual, query.end_timestamp_ms));
+    let value = VarRef { name: "value".to_owned(), data_type: Some(DataType::Float) };
+    let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let measurement = Measurement { database: some(database), retention_policy: some(policy), name };
+    let statement = Statement::Select(Box::new(SelectStatement {
+        fields: vec![Field { expr: Expr::VarRef(value), alias: None }],
+        sources: vec![Source::Measurement(measurement)],
+        condition: conditions
+            .into_iter()
+            .reduce(|all, next| Expr::binary(BinaryOp::And, all, next))
+            .map(Arc::new),
+        dimensions: vec![Dimension { expr: Expr::Wildcard(WildcardKind::All) }],
+        ..SelectStatement::default()
+    }));
+    Ok((statement, names))
+}
+
+fn condition(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Expr, String> {
+    let tag = Expr::VarRef(VarRef { name: matcher.name.clone(), data_type: Some(DataType::Tag) });
+    let text = || Expr::String(matcher.value.clone());
+    Ok(match kind {
+        MatcherKind::Equal => Expr::binary(BinaryOp::Equal, tag, text()),
+        MatcherKind::NotEqual => Expr::binary(BinaryOp::NotEqual, tag, text()),
+        MatcherKind::Matches => Expr::binary(BinaryOp::Matches, tag, Expr::Regex(anchored(&matcher.value)?)),
+        MatcherKind::NotMatches => {
+            Expr::binary(BinaryOp::NotMatches, tag, Expr::Regex(anchored(&matcher.value)?))
+        }
+    })
+}
+
+/// Anchors a pattern, because Prometheus matches entire values.
+fn anchored(pattern: &str) -> Result<Regex, String> {
+    let regex = Regex { pattern: format!("^(?:{pattern})$") };
+    regex.compile()?;
+    Ok(regex)
+}
+
+/// Collects results as Prometheus series, reserving memory from the body pool.
+struct SeriesSink {
+    names: Vec<NameMatcher>,
+    room: Reservation,
+    series: Vec<TimeSeries>,
+}
+
+impl ResultSink for SeriesSink {
+    async fn series(&mut self, piece: Series) -> QueryResult<()> {
+        let [times, values] = piece.values.as_slice() else { return Ok(()) };
+        if !self.names.iter().all(|matcher| matcher.takes(&piece.name)) {
+            return Ok(());
+        }
+        let labels = labels(&piece);
+        let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
+        let bytes = SAMPLE_BYTES * (times.len() + labels.len()) as u64 + 2 * label_bytes as u64;
+        let (wanted, limit) = (self.room.bytes() + bytes, self.room.limit());
+        self.room.grow(bytes).map_err(|_| {
+            QueryError::statement(format!("no memory for a response of {wanted} bytes; the pool has {limit}"))
+        })?;
+        let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
+            (Cell::Time(time), Cell::Float(value)) => {
+                Some(Sample { value, timestamp: time.div_euclid(1_000_000) })
+            }
+            _ => None,
+        });
+        match self.series.last_mut() {
+            Some(last) if last.labels == labels => last.samples.extend(samples),
+            _ => self.series.push(TimeSeries { samples: samples.collect(), labels, ..TimeSeries::default() }),
+        }
+        Ok(())
+    }
+
+    async fn message(&mut self, _: &str, _: &str) -> QueryResult<()> {
+        Ok(())
+    }
+}
+
+/// Returns the sorted labels of a series: its tags, plus its measurement as the metric name.
+fn labels(series: &Series) -> Vec<Label> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let tags = series.tags.iter().filter(|(name, value)| !value.is_empty() && name != NAME.as_bytes());
+    let mut labels: Vec<_> =
+        tags.map(|(name, value)| Label { name: text(name), value: text(value) }).collect();
+    labels.push(Label { name: NAME.to_owned(), value: text(&series.name) });
+    labels.sort();
+    labels
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_message_of_remote_write_is_read() {
+        for good in
+            ["", "application/x-protobuf", "application/x-protobuf; proto=\"prometheus.WriteRequest\""]
+        {
+            assert_eq!(check_message(good), Ok(()), "{good}");
+        }
+        let refused =
+            check_message("application/x-protobuf;proto=io.prometheus.write.v2.Request").unwrap_err();
+        assert_eq!(refused.status, 415);
+        assert!(refused.text.contains("protobuf_message: prometheus.WriteRequest"), "{refused}");
+    }
+
+    #[test]
+    fn matchers_become_conditions_on_tags() {
+        let matcher = |kind: MatcherKind, name: &str, value: &str| LabelMatcher {
+            kind: kind as i32,
+            name: name.to_owned(),
+            value: value.to_owned(),
+        };
+        let query = |matchers| Query { start_timestamp_ms: 1000, end_timestamp_ms: 2000, matchers };
+        let text = |matchers| select(&query(matchers), "db", "").map(|(statement, _)| statement.to_string());
+        assert_eq!(
+            text(vec![
+                matcher(MatcherKind::Equal, NAME, "up"),
+                matcher(MatcherKind::NotEqual, "job", "x"),
+                matcher(MatcherKind::Matches, "instance", "a|b"),
+            ])
+            .expect("a statement"),
+            "SELECT value::float FROM db..up WHERE job::tag != 'x' AND instance::tag =~ /^(?:a|b)$/ AND time >= \
+             '1970-01-01T00:00:01Z' AND time <= '1970-01-01T00:00:02Z' GROUP BY *"
+        );
+        assert!(text(vec![matcher(MatcherKind::Matches, "a", "(")]).is_err());
+    }
+}

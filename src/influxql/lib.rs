@@ -1,0 +1,61 @@
+//! The InfluxQL language: tokens, syntax tree, parser and formatter. Does not depend on engine or metadata
+//! types.
+//!
+//! [`scanner`] turns text into tokens, [`parser`] builds the [`ast`], and [`display`] formats it as text
+//! again. [`regex`] compiles regular expressions, [`redact`] keeps passwords out of logs, [`spans`]
+//! classifies text for editors, and [`resolve`] applies a request's default names.
+
+pub mod ast;
+pub mod display;
+pub mod duration;
+mod error;
+mod literals;
+mod parameter;
+mod parser;
+mod redact;
+pub mod regex;
+mod resolve;
+mod scanner;
+pub mod spans;
+pub mod time_zone;
+mod token;
+
+#[cfg(test)]
+mod tests;
+
+pub use ast::*;
+pub use display::{quote_ident, quote_string};
+pub use error::{ParseError, shortened};
+pub use literals::without_literals;
+pub use parameter::{Parameter, Parameters};
+pub use parser::{parse_expr, parse_query, parse_statement};
+pub use redact::{REDACTED, has_secret_clause, redact_passwords, redact_url};
+pub use resolve::{NAME_BYTES_MAX, ResolvedStatement, bounded_name};
+
+/// The InfluxDB version whose API Tidemark implements. Clients use it to decide which features they may use.
+pub const INFLUXDB_VERSION: &str = "1.8.10";
+
+/// Fuzz target. Checks that parsing never panics, and that parsed statements survive a display and parse
+/// round trip.
+pub fn fuzz(text: &str) {
+    let _ = redact_passwords(text);
+    let Ok(query) = parse_query(text, &Parameters::new()) else { return };
+    for statement in &query.statements {
+        // Statements with redacted passwords cannot round-trip.
+        let hidden = match statement {
+            Statement::CreateUser { .. } | Statement::SetPassword { .. } => true,
+            Statement::CreateSubscription(create) => {
+                create.destinations.iter().any(|url| redact_url(url) != *url)
+            }
+            _ => false,
+        };
+        if !hidden {
+            let text = statement.to_string();
+            assert_eq!(
+                parse_statement(&text).as_ref(),
+                Ok(statement),
+                "BUG: {text:?} parses as a different statement"
+            );
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Looks up time zones by name, in the built-in database or in the system's zone files if those are newer.
+//!
+//! Operating systems usually get rule changes months before a Tidemark release does. The files are read once
+//! at startup ([`load_system_zones`]), so an update takes effect after a restart.
+
+mod tzif;
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use chrono::{DateTime, NaiveDateTime, Offset, TimeDelta, TimeZone};
+use chrono_tz::{IANA_TZDB_VERSION, Tz};
+
+use self::tzif::Rules;
+
+/// The standard locations of zone files. As in InfluxDB, `ZONEINFO` can name another directory.
+const FOLDERS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/usr/share/lib/zoneinfo"];
+
+/// Larger files are ignored. Real zone files are a few KiB.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// The maximum depth of subdirectories such as `America/Argentina`.
+const DEPTH_MAX: usize = 3;
+
+/// The system's zones by name. Set only if they are newer than the built-in ones.
+static SYSTEM: OnceLock<HashMap<String, Rules>> = OnceLock::new();
+
+/// A time zone from the built-in or the system database.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Zone {
+    BuiltIn(Tz),
+    System(&'static Rules),
+}
+
+impl Zone {
+    pub fn named(name: &str) -> Option<Self> {
+        let of_system = SYSTEM.get().and_then(|zones| zones.get(name)).map(Self::System);
+        of_system.or_else(|| name.parse().ok().map(Self::BuiltIn))
+    }
+
+    /// Returns the UTC offset in seconds at `time`, a Unix time in seconds.
+    pub fn offset_at(self, time: i64) -> i64 {
+        match self {
+            Self::BuiltIn(zone) => {
+                let utc = DateTime::from_timestamp(time, 0).unwrap_or_default().naive_utc();
+                i64::from(zone.offset_from_utc_datetime(&utc).fix().local_minus_utc())
+            }
+            Self::System(rules) => rules.offset_at(time),
+        }
+    }
+
+    /// Converts a local time to UTC. An ambiguous time resolves to its first occurrence. A nonexistent time
+    /// uses the offset from before the transition.
+    pub fn to_utc(self, local: NaiveDateTime) -> NaiveDateTime {
+        const DAY: i64 = 86_400;
+        let seconds = local.and_utc().timestamp();
+        let (before, after) = (self.offset_at(seconds - DAY), self.offset_at(seconds + DAY));
+        let holds = |offset: &i64| self.offset_at(seconds - offset) == *offset;
+        let offset = [before, after].into_iter().find(holds).unwrap_or(before);
+        local - TimeDelta::seconds(offset)
+    }
+}
+
+/// Loads the system's zones and returns their version, if they are newer than the built-in ones.
+pub fn read_system(folder_named: Option<PathBuf>) -> Option<String> {
+    let folders = folder_named.into_iter().chain(FOLDERS.map(PathBuf::from));
+    let (folder, version) =
+        folders.into_iter().find_map(|folder| version_of(&folder).map(|version| (folder, version)))?;
+    if version.as_str() <= IANA_TZDB_VERSION {
+        return None;
+    }
+    let mut zones = HashMap::new();
+    read_folder(&folder, "", DEPTH_MAX, &mut zones);
+    let _ = SYSTEM.set(zones);
+    Some(version)
+}
+
+/// Reads the database version, such as `2026a`, from the first line of `tzdata.zi` or `+VERSION`.
+fn version_of(folder: &Path) -> Option<String> {
+    let first_line = |name| {
+        let text = std::fs::read(folder.join(name)).ok()?;
+        let line = text.split(|&byte| byte == b'\n').next()?;
+        std::str::from_utf8(line).ok().map(|line| line.trim_start_matches("# version ").trim().to_owned())
+    };
+    first_line("tzdata.zi").or_else(|| first_line("+VERSION"))
+}
+
+fn read_folder(folder: &Path, path: &str, depth: usize, zones: &mut HashMap<String, Rules>) {
+    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+        let Ok(name) = entry.file_name().into_string() else { continue };
+        let Ok(about) = std::fs::metadata(entry.path()) else { continue };
+        if about.is_dir() {
+            // `posix` and `right` duplicate the zones, the latter with leap seconds.
+            if depth > 0 && !matches!(name.as_str(), "posix" | "right") {
+                read_folder(&entry.path(), &format!("{path}{name}/"), depth - 1, zones);
+            }
+        } else if about.len() <= FILE_BYTES_MAX
+            && let Ok(bytes) = std::fs::read(entry.path())
+            && let Some(rules) = Rules::read(&bytes)
+        {
+            zones.insert(format!("{path}{name}"), rules);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks that `local` converts to `utc`.
+    fn check(zone: Zone, local: &str, utc: &str) {
+        let time = |text: &str| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M").expect("a time");
+        assert_eq!(zone.to_utc(time(local)), time(utc), "{local}");
+    }
+
+    #[test]
+    fn a_clock_that_is_changed_has_hours_twice_and_never() {
+        let built_in = Zone::named("America/New_York").expect("a zone");
+        let footer = Rules::of_footer("EST5EDT,M3.2.0,M11.1.0").expect("rules");
+        for zone in [built_in, Zone::System(Box::leak(Box::new(footer)))] {
+            check(zone, "2024-07-01 12:00", "2024-07-01 16:00");
+            check(zone, "2024-12-01 12:00", "2024-12-01 17:00");
+            check(zone, "2024-11-03 01:30", "2024-11-03 05:30");
+            check(zone, "2024-11-03 02:30", "2024-11-03 07:30");
+            check(zone, "2024-03-10 02:30", "2024-03-10 07:30");
+        }
+        assert_eq!(Zone::named("Nowhere/City"), None);
+    }
+
+    #[test]
+    fn the_systems_files_say_what_the_built_in_rules_say() {
+        // This needs system files of the built-in version. Times before 2000 are skipped because systems
+        // differ in how much history they include.
+        if version_of(Path::new(FOLDERS[0])).as_deref() != Some(IANA_TZDB_VERSION) {
+            return;
+        }
+        let mut zones = HashMap::new();
+        read_folder(Path::new(FOLDERS[0]), "", DEPTH_MAX, &mut zones);
+        for name in
+            ["America/New_York", "Europe/Berlin", "Australia/Sydney", "Africa/Casablanca", "Asia/Tehran"]
+        {
+            let built_in = Zone::BuiltIn(name.parse().expect("a zone"));
+            for week in 1_600..3_500 {
+                let time = week * 7 * 86_400;
+                assert_eq!(zones[name].offset_at(time), built_in.offset_at(time), "{name} at {time}");
+            }
+        }
+    }
+}

@@ -1,0 +1,617 @@
+//! The `[[collectd]]` listener, which receives collectd's binary network protocol over UDP.
+//!
+//! A datagram is a sequence of parts. Each has a type (u16), a length (u16, including the 4-byte header) and
+//! a body. A host, plugin, type or time part stays in effect until the next part of the same type. A values
+//! part produces points from the identifier and time currently in effect:
+//!
+//!     0 host   1 time (s)   2 plugin   3 plugin instance
+//!     4 type   5 type instance   6 values   8 time (2^-30 s)
+//!
+//! A signature covers the rest of the datagram. An encrypted part contains nested parts, and the parts after
+//! it are plaintext again. Identifiers do not cross a security boundary, so unsigned parts cannot relabel
+//! authenticated values. See [`protection`] for the keys.
+//!
+//! `types.db` gives the data source names for each type. Each value becomes a point with the measurement
+//! `<plugin>_<name>` and the field `value`. If `parse-multivalue-plugin` is "join", the measurement is
+//! `<plugin>` and each value is a field.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::future::Future;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tidemark_engine::model::{TIME_MAX, Value};
+use tidemark_line_protocol::Points;
+use tidemark_net::socket::Peer;
+use tidemark_net::socket::udp::Datagrams;
+use tidemark_runtime::Runtime;
+
+use self::auth_file::AuthFile;
+use self::protection::{Level, Protection};
+use super::batch::{Batches, add};
+use super::udp::Source;
+
+pub mod auth_file;
+pub mod protection;
+
+/// The delay after a failed receive, so that a broken socket does not keep a core busy.
+const ERROR_WAIT: Duration = Duration::from_millis(100);
+
+/// The maximum expanded size of one datagram's points. The identifier is repeated for every value, so a small
+/// datagram could expand a thousandfold. collectd's largest datagrams expand to a few hundred KiB.
+const POINTS_BYTES_MAX: usize = 1 << 20;
+
+/// The maximum number of values in a part. Real types have far fewer.
+const VALUES_MAX: usize = 256;
+
+/// The maximum number of unknown types to log, because a sender can invent any number of them.
+const TOLD_MAX: usize = 100;
+
+/// The data source names of each type, from `types.db`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Types(HashMap<Text, Vec<Text>>);
+
+impl Types {
+    /// Adds the entries of a `types.db` file: `type  name:KIND:min:max, name:KIND:min:max`.
+    pub fn add(&mut self, text: &str) {
+        for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let Some((name, sources)) = line.split_once(char::is_whitespace) else { continue };
+            let names = sources.split([',', ' ', '\t']).filter(|source| !source.is_empty());
+            let names = names.map(|source| source.split(':').next().unwrap_or_default().into());
+            self.0.insert(name.into(), names.collect());
+        }
+    }
+
+    /// Returns the data source names of a type, or an empty slice if the type is unknown.
+    fn names(&self, of: &[u8]) -> &[Text] {
+        self.0.get(of).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Returns a fallback name for value `at` of `count`, used when `types.db` lists too few names.
+fn name_by_position(at: usize, count: usize) -> Text {
+    if count == 1 { b"value".to_vec() } else { at.to_string().into_bytes() }
+}
+
+/// Counters for one listener on one core.
+#[derive(Debug, Default)]
+pub struct CollectdCounters {
+    pub points: Cell<u64>,
+    pub bytes: Cell<u64>,
+    pub datagrams_bad: Cell<u64>,
+    pub receive_errors: Cell<u64>,
+    pub points_invalid: Cell<u64>,
+}
+
+/// The parsing and security settings of a listener.
+#[derive(Clone, Default)]
+pub struct Settings {
+    pub types: Types,
+    /// If true, all values of a part become fields of a single point.
+    pub joins: bool,
+    pub protection: Protection,
+}
+
+/// The per-core state of a collectd listener.
+pub struct CollectdInput {
+    pub settings: RefCell<Settings>,
+    /// The source of the users in `settings`.
+    pub auth_file: AuthFile,
+    pub batches: Rc<Batches>,
+    pub runtime: Runtime,
+    pub counters: CollectdCounters,
+    /// Types already logged as missing from `types.db`.
+    pub told_of: RefCell<Vec<Vec<u8>>>,
+}
+
+impl CollectdInput {
+    /// Receives datagrams until `stop` completes.
+    pub async fn receive<S: Source>(&self, source: S, stop: impl Future<Output = ()>) {
+        let receiving = async {
+            let mut datagrams = Datagrams::default();
+            loop {
+                match source.receive_many(&mut datagrams).await {
+                    Ok(_) => {
+                        for (from, datagram) in datagrams.iter() {
+                            self.take(from, datagram).await;
+                            // Yield, because the largest datagrams take almost a millisecond to process.
+                            futures_lite::future::yield_now().await;
+                        }
+                    }
+                    Err(error) => {
+                        add(&self.counters.receive_errors, 1);
+                        tracing::warn!(%error, "failed to receive a collectd datagram");
+                        self.runtime.sleep(ERROR_WAIT).await;
+                    }
+                }
+            }
+        };
+        futures_lite::future::or(receiving, stop).await;
+        self.batches.hand_over().await;
+    }
+
+    async fn take(&self, from: Peer, datagram: &[u8]) {
+        add(&self.counters.bytes, datagram.len() as u64);
+        if let Some(users) = self.auth_file.changed(&self.runtime).await {
+            self.settings.borrow_mut().protection.users = users;
+        }
+        let mut reader = Reader { now: self.runtime.wall_ns(), ..Reader::default() };
+        if reader.read(datagram, &self.settings.borrow(), Level::None).is_none() {
+            add(&self.counters.datagrams_bad, 1);
+            return;
+        }
+        add(&self.counters.points, reader.readings.len() as u64);
+        add(&self.counters.points_invalid, reader.invalid);
+        if let Some(kind) = reader.unnamed {
+            self.tell_of_unnamed(kind);
+        }
+        for reading in &reader.readings {
+            self.batches.add(from, |points| reading.put(points)).await;
+        }
+    }
+
+    /// Warns once about a type with too few source names. Its values are stored under fallback names, so
+    /// fixing `types.db` later starts new series.
+    fn tell_of_unnamed(&self, kind: Text) {
+        let mut told = self.told_of.borrow_mut();
+        if told.len() < TOLD_MAX && !told.contains(&kind) {
+            let name = String::from_utf8_lossy(&kind);
+            tracing::warn!(
+                r#type = %name,
+                "types.db is missing names for a collectd type; using fallback names (logged once per type)"
+            );
+            told.push(kind);
+        }
+    }
+}
+
+/// Raw bytes from the wire, not necessarily UTF-8.
+type Text = Vec<u8>;
+
+/// A collectd identifier, set by the parts that precede a values part.
+#[derive(Clone, Default)]
+struct Names {
+    host: Text,
+    plugin: Text,
+    plugin_instance: Text,
+    kind: Text,
+    kind_instance: Text,
+}
+
+/// A decoded point that has not been added to a batch yet.
+struct Reading {
+    names: Rc<Names>,
+    measurement: Text,
+    fields: Vec<(Text, f64)>,
+    timestamp: i64,
+}
+
+impl Reading {
+    fn tags(&self) -> [(&[u8], &[u8]); 4] {
+        let names = &self.names;
+        [
+            (b"host", &names.host),
+            (b"instance", &names.plugin_instance),
+            (b"type", &names.kind),
+            (b"type_instance", &names.kind_instance),
+        ]
+    }
+
+    /// Returns the approximate size of the point as line protocol.
+    fn bytes(&self) -> usize {
+        let tags: usize = self.tags().iter().map(|(name, value)| name.len() + value.len() + 2).sum();
+        let fields: usize = self.fields.iter().map(|(name, _)| name.len() + 10).sum();
+        self.measurement.len() + tags + fields + 20
+    }
+
+    fn put(&self, points: &mut Points) {
+        let series = points.series(&self.measurement, self.tags());
+        let fields = self.fields.iter().map(|(name, value)| (name.as_slice(), Value::Float(*value)));
+        points.add(series, self.timestamp, fields);
+    }
+}
+
+/// The decoding state for one datagram.
+#[derive(Default)]
+struct Reader {
+    now: i64,
+    names: Rc<Names>,
+    time: Option<i64>,
+    readings: Vec<Reading>,
+    /// The approximate size of `decoded` as line protocol.
+    bytes: usize,
+    invalid: u64,
+    /// The first type seen with more values than data source names.
+    unnamed: Option<Text>,
+}
+
+impl Reader {
+    /// Decodes the parts of a datagram, or of a signed or encrypted section.
+    ///
+    /// Returns `None` if the input is truncated, malformed or fails authentication, or if its points exceed
+    /// [`POINTS_BYTES_MAX`]. The caller must then discard the whole datagram.
+    fn read(&mut self, mut bytes: &[u8], settings: &Settings, level: Level) -> Option<()> {
+        let asked = &settings.protection;
+        while !bytes.is_empty() {
+            let (kind, rest) = bytes.split_first_chunk::<2>()?;
+            let (length, _) = rest.split_first_chunk::<2>()?;
+            let length = usize::from(u16::from_be_bytes(*length));
+            let body = bytes.get(4..length)?;
+            bytes = &bytes[length..];
+            match u16::from_be_bytes(*kind) {
+                0 => Rc::make_mut(&mut self.names).host = text(body)?,
+                1 => self.time = number(body)?.checked_mul(1_000_000_000)?.try_into().ok(),
+                2 => Rc::make_mut(&mut self.names).plugin = text(body)?,
+                3 => Rc::make_mut(&mut self.names).plugin_instance = text(body)?,
+                4 => Rc::make_mut(&mut self.names).kind = text(body)?,
+                5 => Rc::make_mut(&mut self.names).kind_instance = text(body)?,
+                6 => {
+                    let values = values(body)?;
+                    if level >= asked.level {
+                        self.points(&values, &settings.types, settings.joins);
+                    } else {
+                        self.invalid += values.len() as u64;
+                    }
+                    if self.bytes > POINTS_BYTES_MAX {
+                        return None;
+                    }
+                }
+                8 => {
+                    let time = (u128::from(number(body)?) * 1_000_000_000) >> 30;
+                    self.time = Some(i64::try_from(time).ok()?);
+                }
+                // Allow only one signature per datagram, so that its bytes are not hashed repeatedly.
+                0x0200 if level == Level::None && asked.users.is_signed(body, bytes) => {
+                    return self.read_inner(bytes, settings, Level::Sign);
+                }
+                // Encrypted parts cannot be nested.
+                0x0210 if level < Level::Encrypt => {
+                    let parts = asked.users.decrypt(body)?;
+                    self.read_inner(&parts, settings, Level::Encrypt)?;
+                }
+                0x0200 | 0x0210 => return None,
+                _ => {}
+            }
+        }
+        Some(())
+    }
+
+    /// Decodes a signed or encrypted section with fresh state, so that identifiers do not leak in or out.
+    fn read_inner(&mut self, bytes: &[u8], settings: &Settings, level: Level) -> Option<()> {
+        let mut inner = Self { now: self.now, bytes: self.bytes, ..Self::default() };
+        inner.read(bytes, settings, level)?;
+        self.bytes = inner.bytes;
+        self.readings.append(&mut inner.readings);
+        self.invalid += inner.invalid;
+        self.unnamed = self.unnamed.take().or(inner.unnamed);
+        Some(())
+    }
+
+    fn points(&mut self, values: &[f64], types: &Types, joins: bool) {
+        let names = types.names(&self.names.kind);
+        if names.len() < values.len() && self.unnamed.is_none() {
+            self.unnamed = Some(self.names.kind.clone());
+        }
+        let name = |at| names.get(at).cloned().unwrap_or_else(|| name_by_position(at, values.len()));
+        let good = |(_, value): &(usize, &f64)| value.is_finite();
+        let named: Vec<(Text, f64)> =
+            values.iter().enumerate().filter(good).map(|(at, value)| (name(at), *value)).collect();
+        self.invalid += (values.len() - named.len()) as u64;
+        if joins {
+            self.point(self.names.plugin.clone(), named);
+            return;
+        }
+        for (name, value) in named {
+            let measurement = [&self.names.plugin, b"_".as_slice(), &name].concat();
+            self.point(measurement, vec![(b"value".to_vec(), value)]);
+        }
+    }
+
+    fn point(&mut self, measurement: Text, fields: Vec<(Text, f64)>) {
+        if self.bytes > POINTS_BYTES_MAX {
+            return;
+        }
+        let timestamp = self.time.unwrap_or(self.now);
+        if fields.is_empty() || timestamp > TIME_MAX {
+            self.invalid += 1;
+            return;
+        }
+        let reading = Reading { names: Rc::clone(&self.names), measurement, fields, timestamp };
+        self.bytes += reading.bytes();
+        self.readings.push(reading);
+    }
+}
+
+/// Parses a NUL-terminated string.
+fn text(body: &[u8]) -> Option<Text> {
+    body.strip_suffix(&[0]).map(<[u8]>::to_vec)
+}
+
+fn number(body: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(body.try_into().ok()?))
+}
+
+/// Parses a values part: a count (u16), one type byte per value, then eight bytes per value.
+fn values(body: &[u8]) -> Option<Vec<f64>> {
+    let (count, rest) = body.split_first_chunk::<2>()?;
+    let count = usize::from(u16::from_be_bytes(*count));
+    if count > VALUES_MAX {
+        return None;
+    }
+    let (kinds, rest) = rest.split_at_checked(count)?;
+    if rest.len() != 8 * count {
+        return None;
+    }
+    let values = kinds.iter().zip(rest.chunks_exact(8)).map(|(kind, bytes)| {
+        let bytes: [u8; 8] = bytes.try_into().ok()?;
+        Some(match kind {
+            // COUNTER and ABSOLUTE.
+            0 | 3 => u64::from_be_bytes(bytes) as f64,
+            1 => f64::from_le_bytes(bytes),
+            2 => i64::from_be_bytes(bytes) as f64,
+            _ => return None,
+        })
+    });
+    values.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ofb::cipher::{KeyIvInit, StreamCipher};
+    use proptest::prelude::*;
+    use ring::{digest, hmac};
+
+    use super::super::batch::text_of;
+    use super::protection::Users;
+    use super::*;
+
+    // A load of 1.5 from host `h`, sent by user `alice` with password `w0nderl4nd`. Generated with Python's
+    // hmac and hashlib and `openssl enc -aes-256-ofb`, using the bytes 0 to 15 as the IV.
+    const PLAIN: &str = "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f\
+                         000101000000000000f83f";
+    const SIGNED: &str = "02000029ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c6963\
+                          650000000668000001000c0000000059682f00000200096c6f616400000400096c6f616400000600\
+                          0f000101000000000000f83f";
+    const ENCRYPTED: &str = "021000620005616c696365000102030405060708090a0b0c0d0e0f9e8aade0bc35ccbb2a5b145b86\
+                             4bce36ffe1d5e9ee44653cff07dac443a9b4ffa8f195202c6ec4f1fce529689ad47142c7dd4ee5bc\
+                             e3ac5a810cf96ef47030dc2cf5133b665b13";
+    const POINT: &str = "load_value,host=h,type=load value=1.5 1500000000000000000";
+
+    fn bytes(hex: &str) -> Vec<u8> {
+        let digits = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+        (0..hex.len()).step_by(2).map(digits).collect()
+    }
+
+    /// Returns settings that require `level` and have the single user `alice`.
+    fn asking(level: Level) -> Settings {
+        let users = Users::parse(b"alice: w0nderl4nd\n").unwrap();
+        Settings { protection: Protection { level, users }, ..Settings::default() }
+    }
+
+    /// Returns the decoded lines (`None` if the datagram is rejected) and the number of dropped values.
+    fn read(datagram: &[u8], settings: &Settings) -> (Option<Vec<String>>, u64) {
+        let (mut reader, mut points) = (Reader::default(), Points::default());
+        let read = reader.read(datagram, settings, Level::None);
+        reader.readings.iter().for_each(|reading| reading.put(&mut points));
+        (read.map(|()| text_of(&points)), reader.invalid)
+    }
+
+    fn signed(user: &str, password: &str, rest: &[u8]) -> Vec<u8> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes());
+        let code = hmac::sign(&key, &[user.as_bytes(), rest].concat());
+        [part(0x0200, &[code.as_ref(), user.as_bytes()].concat()), rest.to_vec()].concat()
+    }
+
+    fn encrypted(user: &str, password: &str, parts: &[u8]) -> Vec<u8> {
+        let key: [u8; 32] = digest::digest(&digest::SHA256, password.as_bytes()).as_ref().try_into().unwrap();
+        let sum = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, parts);
+        let mut text = [sum.as_ref(), parts].concat();
+        ofb::Ofb::<aes::Aes256>::new(&key.into(), &[7; 16].into()).apply_keystream(&mut text);
+        part(0x0210, &[&(user.len() as u16).to_be_bytes()[..], user.as_bytes(), &[7; 16], &text].concat())
+    }
+
+    fn part(kind: u16, body: &[u8]) -> Vec<u8> {
+        let length = body.len() as u16 + 4;
+        [&kind.to_be_bytes()[..], &length.to_be_bytes(), body].concat()
+    }
+
+    fn datagram() -> Vec<u8> {
+        let load = [&2u16.to_be_bytes()[..], &[1, 2], &1.5f64.to_le_bytes(), &(-3i64).to_be_bytes()].concat();
+        let odd = [&2u16.to_be_bytes()[..], &[0, 1], &7u64.to_be_bytes(), &f64::NAN.to_le_bytes()].concat();
+        [
+            part(0, b"h 1\0"),
+            part(8, &((1_500_000_000u64 << 30) + (1 << 29)).to_be_bytes()),
+            part(2, b"load\0"),
+            part(4, b"pair\0"),
+            part(6, &load),
+            part(1, &1_500_000_001u64.to_be_bytes()),
+            part(3, b"0\0"),
+            part(5, b"x\0"),
+            part(6, &odd),
+            part(0x0100, b"a message\0"),
+        ]
+        .concat()
+    }
+
+    fn check(joins: bool, want: &[&str]) {
+        let mut types = Types::default();
+        types.add("# comment\npair  rx:GAUGE:0:U, tx:DERIVE:0:U\n");
+        let settings = Settings { types, joins, ..Settings::default() };
+        let (lines, invalid) = read(&datagram(), &settings);
+        assert_eq!(lines.unwrap(), want);
+        assert_eq!(invalid, 1, "NaN should be counted as invalid");
+    }
+
+    #[test]
+    fn values_become_points_each_or_joined() {
+        check(
+            false,
+            &[
+                "load_rx,host=h\\ 1,type=pair value=1.5 1500000000500000000",
+                "load_tx,host=h\\ 1,type=pair value=-3 1500000000500000000",
+                "load_rx,host=h\\ 1,instance=0,type=pair,type_instance=x value=7 1500000001000000000",
+            ],
+        );
+        check(
+            true,
+            &[
+                "load,host=h\\ 1,type=pair rx=1.5,tx=-3 1500000000500000000",
+                "load,host=h\\ 1,instance=0,type=pair,type_instance=x rx=7 1500000001000000000",
+            ],
+        );
+    }
+
+    #[test]
+    fn a_datagram_whose_points_are_far_longer_than_itself_is_refused() {
+        let value = part(6, &[&[0, 1, 1][..], &2f64.to_le_bytes()].concat());
+        let named = |name: usize, values: usize| {
+            [part(0, &[vec![b'h'; name], vec![0]].concat()), part(2, b"p\0"), value.repeat(values)].concat()
+        };
+        assert_eq!(read(&named(100, 2_000), &Settings::default()).0.unwrap().len(), 2_000);
+        let long = named(20_000, 100);
+        assert_eq!(read(&long, &Settings::default()).0, None);
+        // The limit applies to the sum of all encrypted parts.
+        let piece = encrypted("alice", "w0nderl4nd", &named(10_000, 60));
+        assert_eq!(read(&piece, &asking(Level::None)).0.unwrap().len(), 60);
+        assert_eq!(read(&piece.repeat(2), &asking(Level::None)).0, None);
+        let mut reader = Reader::default();
+        assert_eq!(reader.read(&long, &Settings::default(), Level::None), None);
+        assert!(reader.bytes <= POINTS_BYTES_MAX + 21_000, "decoding should stop at the limit");
+    }
+
+    #[test]
+    fn cut_datagrams_are_refused() {
+        let whole = datagram();
+        assert_eq!(read(&whole[..whole.len() - 1], &Settings::default()).0, None);
+        assert_eq!(read(&[0, 0, 0, 0], &Settings::default()).0, None);
+    }
+
+    #[test]
+    fn what_a_user_has_signed_or_encrypted_is_taken() {
+        let settings = asking(Level::None);
+        for datagram in [PLAIN, SIGNED, ENCRYPTED] {
+            assert_eq!(read(&bytes(datagram), &settings), (Some(vec![POINT.to_owned()]), 0));
+        }
+        assert_eq!(
+            signed("alice", "w0nderl4nd", &bytes(PLAIN)),
+            bytes(SIGNED),
+            "the test signer should match the reference datagram"
+        );
+    }
+
+    #[test]
+    fn with_a_byte_changed_it_is_refused() {
+        let settings = asking(Level::None);
+        for good in [bytes(SIGNED), bytes(ENCRYPTED)] {
+            // Leave the part type intact. An unknown part is skipped, and the signed data then reads as
+            // plaintext.
+            for at in 2..good.len() {
+                for bit in 0..8 {
+                    let mut changed = good.clone();
+                    changed[at] ^= 1 << bit;
+                    assert_eq!(read(&changed, &settings).0, None, "byte {at}, bit {bit}");
+                }
+            }
+            for length in 1..good.len() {
+                assert_eq!(read(&good[..length], &settings).0, None, "truncated to {length}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_wrong_password_and_an_unknown_user_are_refused() {
+        let plain = bytes(PLAIN);
+        for (user, password) in
+            [("alice", "wonderland"), ("alice", ""), ("bob", "w0nderl4nd"), ("", "w0nderl4nd")]
+        {
+            for datagram in [signed(user, password, &plain), encrypted(user, password, &plain)] {
+                assert_eq!(read(&datagram, &asking(Level::None)), (None, 0), "{user} {password}");
+            }
+        }
+        for datagram in [SIGNED, ENCRYPTED] {
+            assert_eq!(read(&bytes(datagram), &Settings::default()), (None, 0), "no users are configured");
+        }
+    }
+
+    #[test]
+    fn data_protected_less_than_asked_is_dropped() {
+        let taken = [(Level::None, [1, 1, 1]), (Level::Sign, [0, 1, 1]), (Level::Encrypt, [0, 0, 1])];
+        for (level, counts) in taken {
+            for (datagram, count) in [PLAIN, SIGNED, ENCRYPTED].iter().zip(counts) {
+                let (lines, dropped) = read(&bytes(datagram), &asking(level));
+                assert_eq!(
+                    (lines.unwrap().len(), dropped),
+                    (count, 1 - count as u64),
+                    "{level:?} {datagram}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_behind_an_encrypted_part_is_plain_again() {
+        let datagram = [bytes(ENCRYPTED), bytes(PLAIN), bytes(ENCRYPTED)].concat();
+        assert_eq!(read(&datagram, &asking(Level::None)).0.unwrap().len(), 3);
+        for level in [Level::Sign, Level::Encrypt] {
+            let (lines, dropped) = read(&datagram, &asking(level));
+            assert_eq!((lines.unwrap().len(), dropped), (2, 1), "{level:?}");
+        }
+        let inside = signed("alice", "w0nderl4nd", &datagram);
+        assert_eq!(
+            read(&inside, &asking(Level::Sign)).0.unwrap().len(),
+            3,
+            "the signature covers every part"
+        );
+        assert_eq!(read(&inside, &asking(Level::Encrypt)).0.unwrap().len(), 2);
+    }
+
+    #[test]
+    fn names_do_not_cross_a_protection() {
+        let other = [part(0, b"other\0"), part(3, b"0\0")].concat();
+        for protected in [SIGNED, ENCRYPTED] {
+            let datagram = [other.clone(), bytes(protected)].concat();
+            assert_eq!(read(&datagram, &asking(Level::Sign)).0.unwrap(), [POINT]);
+        }
+        let value = part(6, &[&[0, 1, 1][..], &2f64.to_le_bytes()].concat());
+        let datagram = [part(1, &1u64.to_be_bytes()), part(2, b"p\0"), bytes(ENCRYPTED), value].concat();
+        assert_eq!(read(&datagram, &asking(Level::None)).0.unwrap(), [POINT, "p_value value=2 1000000000"]);
+    }
+
+    #[test]
+    fn a_protection_inside_its_like_is_refused() {
+        let (user, password, plain) = ("alice", "w0nderl4nd", bytes(PLAIN));
+        let (sign, encrypt) =
+            (|inner: &[u8]| signed(user, password, inner), |inner: &[u8]| encrypted(user, password, inner));
+        for datagram in [sign(&sign(&plain)), encrypt(&encrypt(&plain)), encrypt(&sign(&plain))] {
+            assert_eq!(read(&datagram, &asking(Level::None)).0, None);
+        }
+        assert_eq!(read(&sign(&encrypt(&plain)), &asking(Level::Encrypt)).0.unwrap(), [POINT]);
+        assert_eq!(
+            read(&encrypt(&[]), &asking(Level::Encrypt)),
+            (Some(vec![]), 0),
+            "an empty encrypted part is valid"
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_without_a_panic(
+            bytes in proptest::collection::vec(any::<u8>(), 0..400), framing in 0..6, cut in 0usize..500,
+        ) {
+            let (user, password) = ("alice", "w0nderl4nd");
+            // Cover raw bytes, validly signed or encrypted bytes, and forged security parts.
+            let mut datagram = match framing {
+                0 => bytes,
+                1 => signed(user, password, &bytes),
+                2 => encrypted(user, password, &bytes),
+                3 => signed(user, password, &encrypted(user, password, &bytes)),
+                4 => part(0x0200, &bytes),
+                _ => part(0x0210, &[&[0, 5][..], user.as_bytes(), &bytes].concat()),
+            };
+            let _ = Reader::default().read(&datagram, &asking(Level::None), Level::None);
+            datagram.truncate(cut);
+            let _ = Reader::default().read(&datagram, &asking(Level::None), Level::None);
+        }
+    }
+}

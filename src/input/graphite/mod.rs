@@ -1,0 +1,219 @@
+//! The `[[graphite]]` listener, which receives `path value [timestamp]` lines over TCP or UDP.
+//!
+//! The configured templates map each path to a measurement, a field and tags. The value is a float. The
+//! timestamp is in seconds and may have a fraction; if it is -1 or missing, the current time is used. Invalid
+//! lines are counted and recorded, and do not close the connection.
+
+pub mod template;
+
+use std::cell::Cell;
+use std::future::Future;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::AsyncReadExt;
+use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value};
+use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
+use tidemark_net::socket::udp::Datagrams;
+use tidemark_net::socket::{BoxStream, Peer, Stream};
+use tidemark_runtime::Runtime;
+
+use super::batch::{Batches, add};
+use super::udp::Source;
+use crate::write::rejects::classify::RefusedLine;
+use template::{Named, Templates};
+
+/// A longer line closes the connection, to bound memory use.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
+/// The size of one socket read.
+const READ_BYTES: usize = 64 << 10;
+
+/// The delay after a failed receive, so that a broken socket does not keep a core busy.
+const ERROR_WAIT: Duration = Duration::from_millis(100);
+
+/// Counters for one listener on one core.
+#[derive(Debug, Default)]
+pub struct GraphiteCounters {
+    pub points: Cell<u64>,
+    pub bytes: Cell<u64>,
+    pub points_bad: Cell<u64>,
+    pub points_nan: Cell<u64>,
+    pub connections: Cell<u64>,
+    pub connections_open_now: Cell<u64>,
+}
+
+/// The per-core state of a Graphite listener.
+pub struct GraphiteInput {
+    pub templates: Templates,
+    pub batches: Rc<Batches>,
+    pub runtime: Runtime,
+    pub counters: GraphiteCounters,
+}
+
+/// The result of parsing a line.
+#[derive(Debug)]
+enum Line {
+    /// The parsed path, the value and the timestamp in nanoseconds.
+    Point(Named, f64, i64),
+    /// The value is NaN or infinite and cannot be stored.
+    NotFinite,
+    Bad(String),
+}
+
+impl GraphiteInput {
+    /// Serves a connection until it closes.
+    pub async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
+        add(&self.counters.connections, 1);
+        add(&self.counters.connections_open_now, 1);
+        let served = self.read(&mut stream).await;
+        self.counters.connections_open_now.set(self.counters.connections_open_now.get() - 1);
+        served
+    }
+
+    async fn read(&self, stream: &mut BoxStream) -> io::Result<()> {
+        let (from, mut bytes) = (stream.peer(), Vec::new());
+        let mut chunk = vec![0; READ_BYTES];
+        loop {
+            let count = stream.read(&mut chunk).await?;
+            if count == 0 {
+                self.lines(from, &bytes).await;
+                return Ok(());
+            }
+            bytes.extend_from_slice(&chunk[..count]);
+            let whole = memchr::memrchr(b'\n', &bytes).map_or(0, |end| end + 1);
+            self.lines(from, &bytes[..whole]).await;
+            bytes.drain(..whole);
+            if bytes.len() > LINE_BYTES_MAX {
+                return Err(io::Error::other("graphite line exceeds the maximum length"));
+            }
+        }
+    }
+
+    /// Receives datagrams until `stop` completes.
+    pub async fn receive<S: Source>(&self, source: S, stop: impl Future<Output = ()>) {
+        let receiving = async {
+            let mut datagrams = Datagrams::default();
+            loop {
+                match source.receive_many(&mut datagrams).await {
+                    Ok(_) => {
+                        for (from, datagram) in datagrams.iter() {
+                            self.lines(from, datagram).await;
+                        }
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to receive a graphite datagram");
+                        self.runtime.sleep(ERROR_WAIT).await;
+                    }
+                }
+            }
+        };
+        futures_lite::future::or(receiving, stop).await;
+        self.batches.hand_over().await;
+    }
+
+    async fn lines(&self, from: Peer, bytes: &[u8]) {
+        add(&self.counters.bytes, bytes.len() as u64);
+        let mut refused = Vec::new();
+        for line in bytes.split(|byte| *byte == b'\n') {
+            // Concatenated files can have a byte-order mark on any line. No valid path starts with one.
+            let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line).trim_ascii();
+            if line.is_empty() {
+                continue;
+            }
+            add(&self.counters.points, 1);
+            match read_line(&self.templates, line, self.runtime.wall_ns()) {
+                Line::Point(named, value, timestamp) => {
+                    self.batches.add(from, |points| put(points, &named, value, timestamp)).await;
+                }
+                Line::NotFinite => add(&self.counters.points_nan, 1),
+                Line::Bad(error) => {
+                    add(&self.counters.points_bad, 1);
+                    tracing::debug!(error, "failed to parse a graphite line");
+                    refused.push(RefusedLine::new(0, line, error));
+                }
+            }
+        }
+        self.batches.refuse(from, self.runtime.wall_ns(), refused);
+    }
+}
+
+/// Parses `path value [timestamp]`. `now` is in nanoseconds.
+fn read_line(templates: &Templates, line: &[u8], now: i64) -> Line {
+    let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
+    let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
+    let (path, value, time) = match words[..] {
+        [path, value] => (path, value, None),
+        [path, value, time] => (path, value, Some(time)),
+        _ => return Line::Bad(format!("received {:?} which doesn't have required fields", text(line))),
+    };
+    let number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<f64>().ok();
+    let Some(value) = number(value) else {
+        return Line::Bad(format!(
+            "field \"{}\" value: strconv.ParseFloat: parsing {:?}: invalid syntax",
+            text(path),
+            text(value)
+        ));
+    };
+    if !value.is_finite() {
+        return Line::NotFinite;
+    }
+    let timestamp = match time.map(number) {
+        None | Some(Some(-1.0)) => now,
+        // This bound is far outside the storable range, and keeps the arithmetic below from overflowing.
+        Some(Some(seconds)) if seconds.abs() > 1e12 => return Line::Bad("timestamp out of range".to_owned()),
+        Some(Some(seconds)) if seconds.is_finite() => {
+            // Convert the integer part separately so that it stays exact.
+            let nanoseconds = seconds.trunc() as i128 * 1_000_000_000 + (seconds.fract() * 1e9) as i128;
+            match i64::try_from(nanoseconds) {
+                Ok(time) if (TIME_MIN..=TIME_MAX).contains(&time) => time,
+                _ => return Line::Bad("timestamp out of range".to_owned()),
+            }
+        }
+        _ => {
+            let time = text(time.unwrap_or_default());
+            return Line::Bad(format!("field \"{}\" time: invalid timestamp {time:?}", text(path)));
+        }
+    };
+    Line::Point(templates.apply(path), value, timestamp)
+}
+
+fn put(points: &mut Points, named: &Named, value: f64, timestamp: i64) {
+    let tags = named.tags.iter().map(|(name, value)| (name.as_slice(), value.as_slice()));
+    let series = points.series(&named.measurement, tags);
+    points.add(series, timestamp, [(named.field.as_slice(), Value::Float(value))]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::batch::text_of;
+    use super::*;
+
+    fn check(line: &str, want: &str) {
+        let templates = Templates::new(&["measurement.host".to_owned()], &[], ".").expect("templates");
+        let got = match read_line(&templates, line.as_bytes(), 7) {
+            Line::Point(named, value, timestamp) => {
+                let mut points = Points::default();
+                put(&mut points, &named, value, timestamp);
+                text_of(&points).join("\n")
+            }
+            Line::NotFinite => "not finite".to_owned(),
+            Line::Bad(error) => error,
+        };
+        assert_eq!(got, want, "{line}");
+    }
+
+    #[test]
+    fn lines_become_points() {
+        check("cpu.a 1.5 1500000000", "cpu,host=a value=1.5 1500000000000000000");
+        check("cpu.a 2 1500000000.25", "cpu,host=a value=2 1500000000250000000");
+        check("cpu.a 2 -1", "cpu,host=a value=2 7");
+        check("cpu.a 2", "cpu,host=a value=2 7");
+        check("cpu.C:\\ 2 5", "cpu,host=C: value=2 5000000000");
+        check("cpu.a NaN 5", "not finite");
+        check("cpu.a 2 1e30", "timestamp out of range");
+        check("cpu.a", "received \"cpu.a\" which doesn't have required fields");
+        check("cpu.a x", "field \"cpu.a\" value: strconv.ParseFloat: parsing \"x\": invalid syntax");
+    }
+}

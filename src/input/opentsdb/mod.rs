@@ -1,0 +1,262 @@
+//! The `[[opentsdb]]` listener, which serves telnet-style `put` lines and HTTP `/api/put` on one port.
+//!
+//! The first bytes of a connection select the protocol. Timestamps are in seconds (10 digits) or milliseconds
+//! (13 digits), and the value is stored in the float field `value`. Invalid lines are counted and recorded,
+//! and also logged if `log-point-errors` is set. Telnet lines are not acknowledged; [`put`] responds once its
+//! points are durable.
+
+mod put;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::{fmt, io};
+
+use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use http::{Method, Request, Response, StatusCode};
+use tidemark_engine::model::Value;
+use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
+use tidemark_net::http1::{Answer, Connections, RequestBody};
+use tidemark_net::pool::Pool;
+use tidemark_net::socket::peeked::Peeked;
+use tidemark_net::socket::{BoxStream, Peer, Stream};
+use tidemark_runtime::Runtime;
+
+use super::batch::{Batches, add};
+use crate::write::rejects::classify::RefusedLine;
+use crate::write::{Backend, Writer};
+
+/// A longer line closes the connection, to bound memory use.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
+/// The size of one socket read.
+const READ_BYTES: usize = 16 << 10;
+
+/// Counters for one listener on one core.
+#[derive(Debug, Default)]
+pub struct OpenTsdbCounters {
+    pub http_connections: Cell<u64>,
+    pub telnet_connections: Cell<u64>,
+    pub telnet_connections_open_now: Cell<u64>,
+    pub telnet_points: Cell<u64>,
+    pub telnet_bytes: Cell<u64>,
+    pub telnet_read_errors: Cell<u64>,
+    pub telnet_bad_lines: Cell<u64>,
+    pub telnet_bad_times: Cell<u64>,
+    pub telnet_bad_tags: Cell<u64>,
+    pub telnet_bad_floats: Cell<u64>,
+    pub points_invalid: Cell<u64>,
+}
+
+/// The per-core state of an OpenTSDB listener.
+pub struct OpenTsdbInput<B> {
+    pub writer: Rc<Writer<B>>,
+    pub runtime: Runtime,
+    pub batches: Rc<Batches>,
+    pub connections: Connections,
+    pub bodies: Pool,
+    pub log_errors: bool,
+    pub counters: OpenTsdbCounters,
+}
+
+/// A data point from a `put` line or `/api/put`.
+#[derive(Debug)]
+struct Put {
+    /// Raw bytes, not necessarily UTF-8.
+    metric: Vec<u8>,
+    timestamp: i64,
+    value: f64,
+    tags: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// The reason that a `put` line is invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bad {
+    Line,
+    Time,
+    Float,
+}
+
+impl fmt::Display for Bad {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Line => "expected `put <metric> <timestamp> <value> [tags]`",
+            Self::Time => "the timestamp must have 10 or 13 digits",
+            Self::Float => "the value is not a number",
+        })
+    }
+}
+
+impl<B: Backend + 'static> OpenTsdbInput<B> {
+    /// Serves a connection until it closes.
+    pub async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
+        let mut first = vec![0; READ_BYTES];
+        let count = stream.read(&mut first).await?;
+        first.truncate(count);
+        if is_http(&first) {
+            add(&self.counters.http_connections, 1);
+            let stream: BoxStream = Box::new(Peeked::new(first, stream));
+            let served = self.connections.serve(stream, |peer, request| {
+                let input = Rc::clone(self);
+                async move { input.answer(peer, request).await }
+            });
+            return served.await.map_err(io::Error::other);
+        }
+        add(&self.counters.telnet_connections, 1);
+        let open = &self.counters.telnet_connections_open_now;
+        open.set(open.get() + 1);
+        let served = self.telnet(&mut stream, first).await;
+        open.set(open.get() - 1);
+        served
+    }
+
+    async fn telnet(&self, stream: &mut BoxStream, mut bytes: Vec<u8>) -> io::Result<()> {
+        let (from, mut chunk) = (stream.peer(), vec![0; READ_BYTES]);
+        loop {
+            while let Some(end) = memchr::memchr(b'\n', &bytes) {
+                let line: Vec<u8> = bytes.drain(..=end).collect();
+                if let Some(answer) = self.line(from, &line).await {
+                    stream.write_all(answer).await?;
+                    stream.flush().await?;
+                }
+            }
+            if bytes.len() > LINE_BYTES_MAX {
+                add(&self.counters.telnet_read_errors, 1);
+                return Err(io::Error::other("opentsdb line exceeds the maximum length"));
+            }
+            let count = stream.read(&mut chunk).await?;
+            if count == 0 {
+                self.line(from, &bytes).await;
+                return Ok(());
+            }
+            bytes.extend_from_slice(&chunk[..count]);
+        }
+    }
+
+    /// Handles one telnet line and returns the response, if any.
+    async fn line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
+        add(&self.counters.telnet_bytes, line.len() as u64);
+        let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
+        let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
+        match words[..] {
+            [] => None,
+            [b"version"] => Some(b"InfluxDB TSDB proxy"),
+            _ => {
+                add(&self.counters.telnet_points, 1);
+                let (put, bad_tags) = read_put(&words);
+                add(&self.counters.telnet_bad_tags, bad_tags);
+                match put {
+                    Ok(put) if put.value.is_finite() => {
+                        self.batches.add(from, |points| put.add_to(points)).await;
+                    }
+                    Ok(_) => add(&self.counters.points_invalid, 1),
+                    Err(bad) => {
+                        let counter = match bad {
+                            Bad::Line => &self.counters.telnet_bad_lines,
+                            Bad::Time => &self.counters.telnet_bad_times,
+                            Bad::Float => &self.counters.telnet_bad_floats,
+                        };
+                        add(counter, 1);
+                        let refused = RefusedLine::new(0, line.trim_ascii(), bad.to_string());
+                        self.batches.refuse(from, self.runtime.wall_ns(), vec![refused]);
+                        if self.log_errors {
+                            let line = String::from_utf8_lossy(line);
+                            tracing::info!(line = %line.trim(), reason = ?bad, "invalid opentsdb line");
+                        }
+                    }
+                }
+                None
+            }
+        }
+    }
+
+    async fn answer(self: Rc<Self>, peer: Peer, request: Request<RequestBody>) -> Response<Answer> {
+        match (request.method(), request.uri().path()) {
+            (&Method::POST, "/api/put") => self.put(peer, request).await,
+            (_, "/api/put") => reply(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
+            (_, "/api/metadata/put") => reply(StatusCode::NO_CONTENT, ""),
+            _ => reply(StatusCode::NOT_FOUND, "404 page not found\n"),
+        }
+    }
+}
+
+fn reply(status: StatusCode, text: &'static str) -> Response<Answer> {
+    let mut reply = Response::new(if text.is_empty() { Answer::empty() } else { Answer::whole(text) });
+    *reply.status_mut() = status;
+    reply
+}
+
+fn is_http(first: &[u8]) -> bool {
+    [&b"GET "[..], b"POST ", b"PUT ", b"HEAD ", b"DELETE ", b"OPTIONS "]
+        .iter()
+        .any(|method| first.starts_with(method))
+}
+
+/// Parses a `put` line. Also returns the number of malformed tags, which are skipped.
+fn read_put(words: &[&[u8]]) -> (Result<Put, Bad>, u64) {
+    let [b"put", metric, time, value, tags @ ..] = words else { return (Err(Bad::Line), 0) };
+    if !matches!(time.len(), 10 | 13) {
+        return (Err(Bad::Time), 0);
+    }
+    let text = |word| std::str::from_utf8(word).unwrap_or_default();
+    let Ok(timestamp) = text(time).parse() else { return (Err(Bad::Time), 0) };
+    let Ok(value) = text(value).parse() else { return (Err(Bad::Float), 0) };
+    let mut put = Put { metric: metric.to_vec(), timestamp, value, tags: Vec::new() };
+    let mut bad_tags = 0;
+    for tag in tags {
+        match memchr::memchr(b'=', tag).map(|at| (&tag[..at], &tag[at + 1..])) {
+            Some((key, value)) if !key.is_empty() && !value.is_empty() => {
+                // The last duplicate key wins.
+                put.tags.retain(|(known, _)| known != key);
+                put.tags.push((key.to_vec(), value.to_vec()));
+            }
+            _ => bad_tags += 1,
+        }
+    }
+    (Ok(put), bad_tags)
+}
+
+impl Put {
+    fn add_to(&self, points: &mut Points) {
+        // Realistic timestamps in seconds are far below this value, and those in milliseconds far above it.
+        const SECONDS_MAX: i64 = 10_000_000_000;
+        let unit = if self.timestamp < SECONDS_MAX { 1_000_000_000 } else { 1_000_000 };
+        let tags = self.tags.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));
+        let series = points.series(&self.metric, tags);
+        points.add(series, self.timestamp.saturating_mul(unit), [(&b"value"[..], Value::Float(self.value))]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::batch::text_of;
+    use super::*;
+
+    fn check(line: &str, want: Result<&str, Bad>) {
+        let words: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
+        let got = read_put(&words).0.map(|put| {
+            let mut points = Points::default();
+            put.add_to(&mut points);
+            text_of(&points).join("\n")
+        });
+        assert_eq!(got, want.map(str::to_owned), "{line}");
+    }
+
+    #[test]
+    fn put_lines_become_points() {
+        check(
+            "put sys.cpu 1500000000 1.5 host=a cpu=0",
+            Ok("sys.cpu,cpu=0,host=a value=1.5 1500000000000000000"),
+        );
+        check("put sys.cpu 1500000000123 2", Ok("sys.cpu value=2 1500000000123000000"));
+        check(
+            r"put disk 1500000000 1 volume=C:\ host=a",
+            Ok("disk,host=a,volume=C: value=1 1500000000000000000"),
+        );
+        check("put sys.cpu 1500000000 1 bad host=", Ok("sys.cpu value=1 1500000000000000000"));
+        check("put sys.cpu 15 1", Err(Bad::Time));
+        check("put sys.cpu 150000000x 1", Err(Bad::Time));
+        check("put sys.cpu 1500000000 x", Err(Bad::Float));
+        check("put sys.cpu", Err(Bad::Line));
+        check("get sys.cpu 1500000000 1", Err(Bad::Line));
+    }
+}

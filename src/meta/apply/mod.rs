@@ -1,0 +1,615 @@
+//! The transition function of the metadata state machine. It is pure, so the same commands produce the same
+//! state on every node.
+//!
+//! A rejected command may leave the state partly modified, so the caller must apply it to a copy.
+
+pub mod owners;
+pub mod rebalance;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tidemark_engine::model::{
+    DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange, Version,
+};
+use tidemark_influxql::NAME_BYTES_MAX;
+
+use super::command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec};
+use super::data::*;
+use super::error::MetaError;
+use super::shard_group;
+
+/// Name of the retention policy that is created with a new database.
+pub const AUTOMATIC_POLICY: &str = "autogen";
+/// Upper limit on the default replication factor.
+const AUTOMATIC_REPLICAS_MAX: u32 = 3;
+
+/// Applies one command.
+pub fn apply(data: &mut Data, command: &Command) -> Result<Outcome, MetaError> {
+    data.index += 1;
+    match command {
+        Command::Found { cluster_id } => {
+            if data.cluster_id == 0 {
+                data.cluster_id = *cluster_id;
+            }
+            Ok(Outcome { id: data.cluster_id, ..Outcome::default() })
+        }
+        Command::SetNode { id, http_address, tcp_address, is_meta, is_data, cores } => {
+            let node = NodeInfo {
+                id: *id,
+                http_address: http_address.clone(),
+                tcp_address: tcp_address.clone(),
+                is_meta: *is_meta,
+                is_data: *is_data,
+                cores: *cores,
+            };
+            match data.nodes.iter_mut().find(|known| known.id == *id) {
+                Some(known) => *known = node,
+                None => data.nodes.push(node),
+            }
+            data.nodes.sort_by_key(|node| node.id);
+            data.last_id = data.last_id.max(id.0);
+            Ok(Outcome { id: id.0, ..Outcome::default() })
+        }
+        Command::Join { node, token, member, version } => join(data, node, *token, *member, version),
+        Command::CreateDatabase { name, spec, autocreate } => {
+            create_database(data, name, spec.as_ref(), *autocreate)
+        }
+        Command::DropDatabase { name } => Ok(drop_database(data, name)),
+        Command::CreateRetentionPolicy { database, spec, make_default } => {
+            create_retention_policy(data, database, spec, *make_default)
+        }
+        Command::AlterRetentionPolicy { database, name, change } => {
+            alter_retention_policy(data, database, name, change)
+        }
+        Command::DropRetentionPolicy { database, name } => drop_retention_policy(data, database, name),
+        Command::CreateShardGroup { database, retention_policy, timestamp, slices, silent } => {
+            create_shard_group(data, database, retention_policy, Place::At(*timestamp), *slices, silent)
+        }
+        Command::CreateShardGroupOver { database, retention_policy, time, slices } => {
+            create_shard_group(data, database, retention_policy, Place::Over(*time), *slices, &[])
+        }
+        Command::MoveRegistrar { group, silent } => {
+            if let Some(group) =
+                live_group_mut(data, |one| one.id == *group && silent.contains(&one.registrar))
+                && let Some(next) = shard_group::registrar(group.id, &group.shards, silent)
+            {
+                group.registrar = next;
+            }
+            Ok(Outcome::default())
+        }
+        Command::RemoveNode { id } => owners::remove_node(data, *id),
+        Command::AddOwners { silent } => Ok(owners::add_owners(data, silent)),
+        Command::NoteCopied { group, shard, node } => Ok(owners::note_copied(data, *group, *shard, *node)),
+        Command::GiveUpCopy { group, shard, node } => {
+            Ok(rebalance::give_up_copy(data, *group, *shard, *node))
+        }
+        Command::MoveShards { moves } => Ok(rebalance::move_shards(data, moves)),
+        Command::NoteLeft { left } => Ok(rebalance::note_left(data, left)),
+        Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(data, *id, *now)),
+        Command::DropShard { id, now } => Ok(drop_shard(data, *id, *now)),
+        Command::PruneShardGroups { before } => {
+            prune_shard_groups(data, *before);
+            Ok(Outcome::default())
+        }
+        Command::CreateUser { name, hash, admin } => create_user(data, name, hash, *admin),
+        Command::SetPassword { name, hash } => {
+            user_mut(data, name)?.hash.clone_from(hash);
+            Ok(Outcome::default())
+        }
+        Command::DropUser { name } => {
+            user_mut(data, name)?;
+            data.users.retain(|user| user.name != *name);
+            Ok(Outcome::default())
+        }
+        Command::SetPrivilege { user, database, privilege } => {
+            if data.database(database).is_none() {
+                user_mut(data, user)?;
+                return Err(MetaError::DatabaseNotFound(database.clone()));
+            }
+            let user = user_mut(data, user)?;
+            match user.privileges.iter_mut().find(|(name, _)| name == database) {
+                Some((_, known)) => *known = *privilege,
+                None => user.privileges.push((database.clone(), *privilege)),
+            }
+            Ok(Outcome::default())
+        }
+        Command::SetAdmin { user, admin } => {
+            user_mut(data, user)?.admin = *admin;
+            Ok(Outcome::default())
+        }
+        Command::CreateContinuousQuery { database, name, query } => {
+            let database = database_mut(data, database)?;
+            match database.continuous_queries.iter().find(|known| known.name == *name) {
+                Some(known) if known.query.eq_ignore_ascii_case(query) => {}
+                Some(_) => return Err(MetaError::ContinuousQueryExists),
+                None => database
+                    .continuous_queries
+                    .push(ContinuousQueryInfo { name: name.clone(), query: query.clone() }),
+            }
+            Ok(Outcome::default())
+        }
+        Command::DropContinuousQuery { database, name } => {
+            let database = database_mut(data, database)?;
+            database.continuous_queries.retain(|known| known.name != *name);
+            let id = database.id;
+            data.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
+            Ok(Outcome::default())
+        }
+        Command::NoteContinuousQueryRuns { runs } => {
+            note_runs(data, runs);
+            Ok(Outcome::default())
+        }
+        Command::CreateSubscription { database, retention_policy, name, mode, destinations } => {
+            let policy = policy_mut(data, database, retention_policy)?;
+            if policy.subscriptions.iter().any(|known| known.name == *name) {
+                return Err(MetaError::SubscriptionExists);
+            }
+            policy.subscriptions.push(SubscriptionInfo {
+                name: name.clone(),
+                mode: *mode,
+                destinations: destinations.clone(),
+            });
+            Ok(Outcome::default())
+        }
+        Command::DropSubscription { database, retention_policy, name } => {
+            let policy = policy_mut(data, database, retention_policy)?;
+            let before = policy.subscriptions.len();
+            policy.subscriptions.retain(|known| known.name != *name);
+            if policy.subscriptions.len() == before {
+                return Err(MetaError::SubscriptionNotFound);
+            }
+            Ok(Outcome::default())
+        }
+        Command::StartDelete { version, asked, target } => Ok(start_delete(data, *version, *asked, target)),
+        Command::NoteDelete { id, done } => {
+            if let Some(delete) = data.pending_deletes.iter_mut().find(|delete| delete.id == *id) {
+                delete.left.retain(|node| !done.contains(node));
+                delete.is_answered = true;
+            }
+            data.pending_deletes.retain(|delete| !delete.left.is_empty());
+            Ok(Outcome::default())
+        }
+        Command::FinishDelete { id } => {
+            data.pending_deletes.retain(|delete| delete.id != *id);
+            Ok(Outcome::default())
+        }
+    }
+}
+
+fn join(
+    data: &mut Data,
+    node: &NodeInfo,
+    token: u64,
+    member: u64,
+    version: &str,
+) -> Result<Outcome, MetaError> {
+    let known = data.members.iter().find(|info| info.token == token).map(|info| info.node);
+    let is_claimed = data.members.iter().any(|info| info.node == node.id);
+    let id = match known {
+        Some(id) => id,
+        None if node.id == NodeId(0) && data.nodes.len() >= NODES_MAX => return Err(MetaError::TooManyNodes),
+        None if node.id == NodeId(0) => NodeId(next_id(data)),
+        // The first node may keep its id, because its data can refer to that id from an earlier meta store.
+        None if data.nodes.is_empty() => node.id,
+        None if is_claimed || data.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
+        None => node.id,
+    };
+    data.last_id = data.last_id.max(id.0);
+    data.nodes.retain(|known| known.id != id);
+    data.nodes.push(NodeInfo { id, ..node.clone() });
+    data.nodes.sort_by_key(|node| node.id);
+    data.members.retain(|info| info.node != id);
+    data.members.push(MemberInfo { node: id, token, member, version: version.to_owned() });
+    data.members.sort_by_key(|info| info.node);
+    Ok(Outcome { id: id.0, ..Outcome::default() })
+}
+
+fn create_database(
+    data: &mut Data,
+    name: &str,
+    spec: Option<&RetentionPolicySpec>,
+    autocreate: bool,
+) -> Result<Outcome, MetaError> {
+    check_name(name)?;
+    if let Some(spec) = spec {
+        check_policy_duration(spec.duration)?;
+        check_name_or_empty(&spec.name)?;
+        let policy = new_policy(data, spec);
+        check_policy(&policy)?;
+        if let Some(database) = data.database(name)
+            && !database.retention_policies.is_empty()
+        {
+            let same = database
+                .retention_policies
+                .iter()
+                .find(|known| known.name == policy.name)
+                .is_some_and(|known| spec_matches(spec, known));
+            if !same || database.default_retention_policy != policy.name {
+                return Err(MetaError::RetentionPolicyConflict);
+            }
+            return Ok(Outcome { id: database.id.0, ..Outcome::default() });
+        }
+    }
+    if let Some(database) = data.database(name)
+        && spec.is_none()
+    {
+        return Ok(Outcome { id: database.id.0, ..Outcome::default() });
+    }
+    let id = match data.database(name) {
+        Some(database) => database.id,
+        None => {
+            let id = DatabaseId(next_id(data));
+            data.databases.push(Arc::new(DatabaseInfo {
+                id,
+                name: name.to_owned(),
+                default_retention_policy: String::new(),
+                retention_policies: Vec::new(),
+                continuous_queries: Vec::new(),
+            }));
+            id
+        }
+    };
+    if spec.is_some() || autocreate {
+        let automatic = RetentionPolicySpec::default();
+        let mut policy = new_policy(data, spec.unwrap_or(&automatic));
+        policy.id = RetentionPolicyId(next_id(data));
+        let database = database_mut(data, name)?;
+        database.default_retention_policy.clone_from(&policy.name);
+        database.retention_policies.push(Arc::new(policy));
+    }
+    Ok(Outcome { id: id.0, ..Outcome::default() })
+}
+
+fn drop_database(data: &mut Data, name: &str) -> Outcome {
+    let Some(at) = data.databases.iter().position(|database| database.name == name) else {
+        return Outcome::default();
+    };
+    let database = data.databases.remove(at);
+    data.pending_deletes.retain(|delete| delete.target.database != database.id);
+    data.continuous_query_runs.retain(|run| run.database != database.id);
+    for user in &mut data.users {
+        user.privileges.retain(|(database, _)| database != name);
+    }
+    let dropped_shards = database.retention_policies.iter().flat_map(|policy| shards_of(policy)).collect();
+    Outcome { id: database.id.0, dropped_shards }
+}
+
+fn note_runs(data: &mut Data, runs: &[ContinuousQueryRun]) {
+    for run in runs {
+        let exists = data
+            .database_by_id(run.database)
+            .is_some_and(|database| database.continuous_queries.iter().any(|query| query.name == run.name));
+        if !exists {
+            continue;
+        }
+        let known = data.continuous_query_runs.iter_mut();
+        match known.into_iter().find(|known| known.database == run.database && known.name == run.name) {
+            Some(known) => known.clone_from(run),
+            None => data.continuous_query_runs.push(run.clone()),
+        }
+    }
+}
+
+fn create_retention_policy(
+    data: &mut Data,
+    database: &str,
+    spec: &RetentionPolicySpec,
+    make_default: bool,
+) -> Result<Outcome, MetaError> {
+    check_policy_duration(spec.duration)?;
+    check_name(&spec.name)?;
+    let mut policy = new_policy(data, spec);
+    check_policy(&policy)?;
+    let Some(known) = data.database(database) else {
+        return Err(MetaError::DatabaseNotFound(database.to_owned()));
+    };
+    if let Some(same) = known.retention_policies.iter().find(|known| known.name == policy.name) {
+        if same.replica_n != policy.replica_n
+            || same.duration != policy.duration
+            || same.shard_group_duration != policy.shard_group_duration
+        {
+            return Err(MetaError::RetentionPolicyExists);
+        }
+        if make_default && known.default_retention_policy != policy.name {
+            return Err(MetaError::RetentionPolicyConflict);
+        }
+        return Ok(Outcome::default());
+    }
+    policy.id = RetentionPolicyId(next_id(data));
+    let database = database_mut(data, database)?;
+    if make_default {
+        database.default_retention_policy.clone_from(&policy.name);
+    }
+    database.retention_policies.push(Arc::new(policy));
+    Ok(Outcome::default())
+}
+
+fn alter_retention_policy(
+    data: &mut Data,
+    database: &str,
+    name: &str,
+    change: &RetentionPolicyChange,
+) -> Result<Outcome, MetaError> {
+    check_policy_duration(change.duration)?;
+    let policy = policy_mut(data, database, name)?;
+    let duration = change.duration.unwrap_or(policy.duration);
+    let span = change.shard_group_duration.unwrap_or(policy.shard_group_duration);
+    if (change.duration.is_some() || change.shard_group_duration.is_some()) && duration > 0 && duration < span
+    {
+        return Err(MetaError::IncompatibleDurations);
+    }
+    if change.replica_n == Some(0) {
+        return Err(MetaError::ReplicationFactorTooLow);
+    }
+    policy.duration = duration;
+    policy.replica_n = change.replica_n.unwrap_or(policy.replica_n);
+    if let Some(span) = change.shard_group_duration {
+        policy.shard_group_duration = shard_group::normalised_duration(span, duration);
+    }
+    if change.make_default {
+        let name = policy.name.clone();
+        database_mut(data, database)?.default_retention_policy = name;
+    }
+    Ok(Outcome::default())
+}
+
+fn drop_retention_policy(data: &mut Data, database: &str, name: &str) -> Result<Outcome, MetaError> {
+    if data.database(database).is_none() {
+        return Ok(Outcome::default());
+    }
+    let database = database_mut(data, database)?;
+    let Some(at) = database.retention_policies.iter().position(|policy| policy.name == name) else {
+        return Ok(Outcome::default());
+    };
+    let policy = database.retention_policies.remove(at);
+    if database.default_retention_policy == name {
+        database.default_retention_policy.clear();
+    }
+    Ok(Outcome { id: policy.id.0, dropped_shards: shards_of(&policy) })
+}
+
+/// How the time range of a new shard group is chosen.
+#[derive(Clone, Copy)]
+enum Place {
+    /// The range that contains this timestamp, with the policy's shard duration.
+    At(i64),
+    Over(TimeRange),
+}
+
+fn create_shard_group(
+    data: &mut Data,
+    database: &str,
+    retention_policy: &str,
+    place: Place,
+    slices: u32,
+    silent: &[NodeId],
+) -> Result<Outcome, MetaError> {
+    let epoch = data.index;
+    let nodes: Vec<_> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+    let slices = if slices == 0 { data.cores_max() } else { slices };
+    let group_id = ShardGroupId(data.last_shard_group_id + 1);
+    let first_shard = data.last_shard_id + 1;
+    let policy = policy_mut(data, database, retention_policy)?;
+    let timestamp = match place {
+        Place::At(timestamp) => timestamp,
+        Place::Over(time) => time.start,
+    };
+    if let Some(group) = policy.group_at(timestamp) {
+        return Ok(Outcome { id: group.id.0, ..Outcome::default() });
+    }
+    if nodes.is_empty() {
+        return Err(MetaError::NodeNotFound);
+    }
+    let (mut start, mut end) = match place {
+        Place::At(timestamp) => shard_group::bounds(timestamp, policy.shard_group_duration),
+        Place::Over(time) => (time.start, time.end.max(time.start + 1)),
+    };
+    // The shard duration may have been altered, so clip the range to the gap between existing groups.
+    for group in policy.live_groups() {
+        if group.end <= timestamp {
+            start = start.max(group.end);
+        } else if group.start > timestamp {
+            end = end.min(group.start);
+        }
+    }
+    let nodes = shard_group::nodes_for(&nodes, silent, policy.replica_n);
+    let placed = shard_group::place(&nodes, policy.replica_n, slices);
+    let shards: Vec<ShardInfo> = shard_group::with_slots(group_id, placed)
+        .into_iter()
+        .zip(first_shard..)
+        .map(|(owners, id)| ShardInfo { id: ShardId(id), epoch, owners })
+        .collect();
+    let registrar = shard_group::registrar(group_id, &shards, silent).ok_or(MetaError::NodeNotFound)?;
+    let last_shard = first_shard + shards.len() as u64 - 1;
+    let group = ShardGroupInfo { id: group_id, start, end, deleted_at: None, registrar, shards };
+    policy.shard_groups.push(Arc::new(group));
+    policy.shard_groups.sort_by_key(|group| (group.start, group.end));
+    data.last_shard_group_id = group_id.0;
+    data.last_shard_id = last_shard;
+    Ok(Outcome { id: group_id.0, ..Outcome::default() })
+}
+
+fn delete_shard_group(data: &mut Data, id: ShardGroupId, now: i64) -> Outcome {
+    let mut dropped_shards = Vec::new();
+    if let Some(group) = live_group_mut(data, |group| group.id == id) {
+        group.deleted_at = Some(now);
+        dropped_shards.extend(group.shards.iter().map(|shard| (id, shard.id)));
+    }
+    Outcome { id: id.0, dropped_shards }
+}
+
+fn drop_shard(data: &mut Data, id: ShardId, now: i64) -> Outcome {
+    let (epoch, next) = (data.index, ShardId(data.last_shard_id + 1));
+    let mut outcome = Outcome { id: id.0, ..Outcome::default() };
+    let Some(group) = live_group_mut(data, |group| group.shards.iter().any(|shard| shard.id == id)) else {
+        return outcome;
+    };
+    outcome.dropped_shards.push((group.id, id));
+    if group.shards.len() == 1 {
+        group.deleted_at = Some(now);
+        return outcome;
+    }
+    // Keep the position so that other series still hash to the same shards. New writes go to a new shard id.
+    for shard in group.shards.iter_mut().filter(|shard| shard.id == id) {
+        (shard.id, shard.epoch) = (next, epoch);
+    }
+    data.last_shard_id = next.0;
+    outcome
+}
+
+fn prune_shard_groups(data: &mut Data, before: i64) {
+    let is_pruned = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_some_and(|at| at < before);
+    let has_pruned = |policy: &Arc<RetentionPolicyInfo>| policy.shard_groups.iter().any(is_pruned);
+    // Copy only the databases and policies that change. The others stay shared.
+    for database in data.databases.iter_mut().filter(|one| one.retention_policies.iter().any(has_pruned)) {
+        let policies = &mut Arc::make_mut(database).retention_policies;
+        for policy in policies.iter_mut().filter(|policy| has_pruned(policy)) {
+            Arc::make_mut(policy).shard_groups.retain(|group| !is_pruned(group));
+        }
+    }
+}
+
+fn create_user(data: &mut Data, name: &str, hash: &str, admin: bool) -> Result<Outcome, MetaError> {
+    if name.is_empty() {
+        return Err(MetaError::UsernameRequired);
+    }
+    if data.user(name).is_some() {
+        return Err(MetaError::UserExists);
+    }
+    data.users.push(UserInfo { name: name.to_owned(), hash: hash.to_owned(), admin, privileges: Vec::new() });
+    Ok(Outcome::default())
+}
+
+fn start_delete(data: &mut Data, version: Version, asked: NodeId, target: &DeleteTarget) -> Outcome {
+    let id = next_id(data);
+    let (target, left) = (target.clone(), holders(data, target));
+    data.pending_deletes.push(PendingDelete { id, version, asked, target, left, is_answered: false });
+    Outcome { id, ..Outcome::default() }
+}
+
+/// Returns the nodes that own a shard that the delete may affect.
+fn holders(data: &Data, target: &DeleteTarget) -> Vec<NodeId> {
+    let shards = target.groups(data).flat_map(|(_, group)| &group.shards);
+    let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
+    nodes.into_iter().collect()
+}
+
+/// Builds a retention policy from `spec`. The caller assigns its id.
+fn new_policy(data: &Data, spec: &RetentionPolicySpec) -> RetentionPolicyInfo {
+    let duration = spec.duration.unwrap_or(0);
+    let data_nodes = data.nodes.iter().filter(|node| node.is_data).count() as u32;
+    RetentionPolicyInfo {
+        id: RetentionPolicyId(0),
+        name: if spec.name.is_empty() { AUTOMATIC_POLICY.to_owned() } else { spec.name.clone() },
+        duration,
+        shard_group_duration: shard_group::normalised_duration(
+            spec.shard_group_duration.unwrap_or(0),
+            duration,
+        ),
+        replica_n: spec.replica_n.unwrap_or(data_nodes.clamp(1, AUTOMATIC_REPLICAS_MAX)),
+        shard_groups: Vec::new(),
+        subscriptions: Vec::new(),
+    }
+}
+
+fn spec_matches(spec: &RetentionPolicySpec, known: &RetentionPolicyInfo) -> bool {
+    let span = shard_group::normalised_duration(spec.shard_group_duration.unwrap_or(0), known.duration);
+    spec.duration.is_none_or(|duration| duration == known.duration)
+        && spec.replica_n.is_none_or(|replicas| replicas == known.replica_n)
+        && span == known.shard_group_duration
+}
+
+fn check_policy_duration(duration: Option<i64>) -> Result<(), MetaError> {
+    match duration {
+        Some(duration) if duration != 0 && duration < shard_group::DURATION_MIN => {
+            Err(MetaError::RetentionPolicyDurationTooLow)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_policy(policy: &RetentionPolicyInfo) -> Result<(), MetaError> {
+    if policy.replica_n < 1 {
+        return Err(MetaError::ReplicationFactorTooLow);
+    }
+    if policy.duration > 0 && policy.duration < policy.shard_group_duration {
+        return Err(MetaError::IncompatibleDurations);
+    }
+    Ok(())
+}
+
+fn check_name(name: &str) -> Result<(), MetaError> {
+    if name.is_empty() { Err(MetaError::InvalidName) } else { check_name_or_empty(name) }
+}
+
+fn check_name_or_empty(name: &str) -> Result<(), MetaError> {
+    if name.len() > NAME_BYTES_MAX {
+        return Err(MetaError::NameTooLong);
+    }
+    let printable = name.chars().all(|c| !c.is_control() && (c == ' ' || !c.is_whitespace()));
+    if !printable || name == "." || name == ".." || name.contains(['/', '\\']) {
+        return Err(MetaError::InvalidName);
+    }
+    Ok(())
+}
+
+fn next_id(data: &mut Data) -> u64 {
+    data.last_id += 1;
+    data.last_id
+}
+
+fn database_mut<'a>(data: &'a mut Data, name: &str) -> Result<&'a mut DatabaseInfo, MetaError> {
+    data.databases
+        .iter_mut()
+        .find(|database| database.name == name)
+        .map(Arc::make_mut)
+        .ok_or_else(|| MetaError::DatabaseNotFound(name.to_owned()))
+}
+
+fn policy_mut<'a>(
+    data: &'a mut Data,
+    database: &str,
+    name: &str,
+) -> Result<&'a mut RetentionPolicyInfo, MetaError> {
+    let database = database_mut(data, database)?;
+    let name = if name.is_empty() { database.default_retention_policy.clone() } else { name.to_owned() };
+    database
+        .retention_policies
+        .iter_mut()
+        .find(|policy| policy.name == name)
+        .map(Arc::make_mut)
+        .ok_or(MetaError::RetentionPolicyNotFound(name))
+}
+
+fn user_mut<'a>(data: &'a mut Data, name: &str) -> Result<&'a mut UserInfo, MetaError> {
+    data.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
+}
+
+/// Returns the first live shard group that matches, copying only the group, its policy and its database.
+fn live_group_mut(
+    data: &mut Data,
+    is_wanted: impl Fn(&ShardGroupInfo) -> bool,
+) -> Option<&mut ShardGroupInfo> {
+    for database in &mut data.databases {
+        for at in 0..database.retention_policies.len() {
+            let groups = &database.retention_policies[at].shard_groups;
+            let is_found = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_none() && is_wanted(group);
+            if let Some(group) = groups.iter().position(is_found) {
+                let policy = Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]);
+                return Some(Arc::make_mut(&mut policy.shard_groups[group]));
+            }
+        }
+    }
+    None
+}
+
+fn shards_of(policy: &RetentionPolicyInfo) -> Vec<(ShardGroupId, ShardId)> {
+    policy
+        .live_groups()
+        .flat_map(|group| group.shards.iter().map(move |shard| (group.id, shard.id)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

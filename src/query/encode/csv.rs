@@ -1,0 +1,258 @@
+//! CSV: a header per statement, then `name,tags,values…` per row.
+//!
+//! Spreadsheets guess the type of each field. In spreadsheet mode, strings that they would misinterpret are
+//! prefixed with an apostrophe, times use a date format that they recognize, and a byte order mark declares
+//! UTF-8.
+
+use std::borrow::Cow;
+use std::rc::Rc;
+
+use tidemark_engine::model::series_key::escape_tag_into;
+use tidemark_engine::model::{Column, ColumnData};
+use tidemark_influxql::time_zone::Zone;
+
+use super::Options;
+use super::json::put_go_float;
+use super::time::put_clock;
+use crate::result::{Cell, Cells, Series};
+
+/// See [`super::Encoder`].
+#[derive(Debug)]
+pub struct CsvEncoder {
+    options: Options,
+    pub(super) out: Vec<u8>,
+    /// Columns of the header written last in this statement.
+    columns: Option<Rc<[Vec<u8>]>>,
+    any: bool,
+}
+
+impl CsvEncoder {
+    pub fn new(options: Options) -> Self {
+        let mark = if options.is_for_spreadsheet { "\u{feff}" } else { "" };
+        Self { options, out: mark.into(), columns: None, any: false }
+    }
+
+    pub fn begin_statement(&mut self) {
+        self.columns = None;
+    }
+
+    pub fn series(&mut self, series: &Series) {
+        if self.columns.as_ref() != Some(&series.columns) {
+            if self.any {
+                self.out.push(b'\n');
+            }
+            self.any = true;
+            self.out.extend_from_slice(b"name,tags");
+            for column in &*series.columns {
+                self.out.push(b',');
+                put_text(&mut self.out, &guarded(self.options, column));
+            }
+            self.out.push(b'\n');
+            self.columns = Some(series.columns.clone());
+        }
+        let mut tags = Vec::new();
+        for (key, value) in series.tags.iter().filter(|(_, value)| !value.is_empty()) {
+            if !tags.is_empty() {
+                tags.push(b',');
+            }
+            escape_tag_into(&mut tags, key);
+            tags.push(b'=');
+            escape_tag_into(&mut tags, value);
+        }
+        let mut head = Vec::new();
+        put_text(&mut head, &guarded(self.options, &series.name));
+        head.push(b',');
+        put_text(&mut head, &guarded(self.options, &tags));
+        for row in 0..series.rows() {
+            self.out.extend_from_slice(&head);
+            for cells in &series.values {
+                self.out.push(b',');
+                match cells {
+                    Cells::Times(times) => self.time(times[row], series.zone),
+                    Cells::Typed(column) => match &column.data {
+                        ColumnData::String(values) if column.is_present(row) => {
+                            put_text(&mut self.out, &guarded(self.options, values.get(row)));
+                        }
+                        _ => put_value(&mut self.out, column, row),
+                    },
+                    Cells::Mixed(cells) => self.cell(&cells[row], series.zone),
+                }
+            }
+            self.out.push(b'\n');
+        }
+    }
+
+    fn time(&mut self, time: i64, zone: Option<Zone>) {
+        if self.options.is_for_spreadsheet && self.options.epoch.is_none() {
+            put_clock(&mut self.out, time, zone, b' ');
+            return;
+        }
+        let time = self.options.epoch.map_or(time, |epoch| time / epoch.unit);
+        self.out.extend_from_slice(itoa::Buffer::new().format(time).as_bytes());
+    }
+
+    fn cell(&mut self, cell: &Cell, zone: Option<Zone>) {
+        match cell {
+            Cell::Null | Cell::List(_) => {}
+            Cell::Time(time) => self.time(*time, zone),
+            Cell::Float(value) if value.is_finite() => put_go_float(&mut self.out, *value, false),
+            Cell::Float(_) => {}
+            Cell::Integer(value) => self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
+            Cell::Unsigned(value) => {
+                self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes())
+            }
+            Cell::Boolean(value) => self.out.extend_from_slice(if *value { b"true" } else { b"false" }),
+            Cell::String(text) => put_text(&mut self.out, &guarded(self.options, text)),
+        }
+    }
+
+    pub fn end_statement(&mut self, error: Option<&str>) {
+        if let Some(error) = error {
+            if self.any {
+                self.out.push(b'\n');
+            }
+            self.any = true;
+            self.out.extend_from_slice(b"error\n");
+            put_text(&mut self.out, error.as_bytes());
+            self.out.push(b'\n');
+        }
+    }
+}
+
+/// Prefixes `text` with an apostrophe if a spreadsheet would misinterpret it.
+fn guarded(options: Options, text: &[u8]) -> Cow<'_, [u8]> {
+    if options.is_for_spreadsheet && (is_formula(text) || is_figure(text)) {
+        Cow::Owned([b"'", text].concat())
+    } else {
+        Cow::Borrowed(text)
+    }
+}
+
+fn is_formula(text: &[u8]) -> bool {
+    matches!(text.first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r'))
+}
+
+/// Returns whether `text` could be read as a number, date or time. A spreadsheet would drop digits from
+/// `007`, `16.10` or a long number. IPv4 addresses are safe.
+fn is_figure(text: &[u8]) -> bool {
+    let is_address = text.split(|byte| *byte == b'.').count() == 4
+        && text.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.');
+    !is_address
+        && text.iter().any(u8::is_ascii_digit)
+        && text.iter().all(|byte| byte.is_ascii_digit() || b" .,:/-+%eE".contains(byte))
+}
+
+fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
+    if !column.is_present(row) {
+        return;
+    }
+    match &column.data {
+        ColumnData::Float(values) if !values[row].is_finite() => {}
+        ColumnData::Float(values) => put_go_float(out, values[row], false),
+        ColumnData::Integer(values) => {
+            out.extend_from_slice(itoa::Buffer::new().format(values[row]).as_bytes())
+        }
+        ColumnData::Unsigned(values) => {
+            out.extend_from_slice(itoa::Buffer::new().format(values[row]).as_bytes())
+        }
+        ColumnData::Boolean(values) => out.extend_from_slice(if values[row] { b"true" } else { b"false" }),
+        // The caller writes strings, because their escaping depends on the options.
+        ColumnData::String(_) => {}
+    }
+}
+
+/// Appends a field, quoting it as Go's CSV writer does.
+pub(super) fn put_text(out: &mut Vec<u8>, text: &[u8]) {
+    let quoted = text == b"\\."
+        || matches!(text.first(), Some(b' ' | b'\t'))
+        || text.iter().any(|byte| matches!(byte, b',' | b'"' | b'\r' | b'\n'));
+    if !quoted {
+        out.extend_from_slice(text);
+        return;
+    }
+    out.push(b'"');
+    for &byte in text {
+        if byte == b'"' {
+            out.push(b'"');
+        }
+        out.push(byte);
+    }
+    out.push(b'"');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Encoder, Format};
+    use super::*;
+
+    #[test]
+    fn rows_carry_the_name_and_tags_of_their_series() {
+        let mut encoder = Encoder::new(Options { format: Format::Csv, ..Options::default() });
+        encoder.begin_statement(0);
+        encoder.series(&Series {
+            name: b"m".to_vec(),
+            tags: vec![(b"host".to_vec(), b"a b".to_vec()), (b"r".to_vec(), b"x".to_vec())],
+            columns: [b"time".to_vec(), b"v".to_vec(), b"s".to_vec()].into(),
+            values: vec![
+                Cells::Times(vec![10]),
+                Cells::Mixed(vec![Cell::Null]),
+                Cells::Mixed(vec![Cell::text("say \"hi\"")]),
+            ],
+            ..Series::default()
+        });
+        encoder.end_statement(None);
+        encoder.finish();
+        assert_eq!(
+            String::from_utf8_lossy(&encoder.take()),
+            "name,tags,time,v,s\nm,\"host=a\\ b,r=x\",10,,\"say \"\"hi\"\"\"\n"
+        );
+    }
+
+    fn written(is_for_spreadsheet: bool, columns: [&str; 2], values: [Vec<Cell>; 2]) -> String {
+        let options = Options { format: Format::Csv, is_for_spreadsheet, ..Options::default() };
+        let mut encoder = Encoder::new(options);
+        encoder.begin_statement(0);
+        encoder.series(&Series {
+            name: b"+m".to_vec(),
+            columns: columns.map(|column| column.as_bytes().to_vec()).into(),
+            values: values.map(Cells::Mixed).into(),
+            ..Series::default()
+        });
+        encoder.end_statement(None);
+        encoder.finish();
+        String::from_utf8(encoder.take()).unwrap()
+    }
+
+    #[test]
+    fn a_text_stays_a_text_in_a_spreadsheet() {
+        let written = |is_for_spreadsheet| {
+            let values =
+                [vec![Cell::text("=1+1"), Cell::text("a=b")], vec![Cell::Integer(-1), Cell::Float(-0.5)]];
+            written(is_for_spreadsheet, ["s", "v"], values)
+        };
+        assert_eq!(written(false), "name,tags,s,v\n+m,,=1+1,-1\n+m,,a=b,-0.5\n");
+        assert_eq!(written(true), "\u{feff}name,tags,s,v\n'+m,,'=1+1,-1\n'+m,,a=b,-0.5\n");
+    }
+
+    #[test]
+    fn only_texts_that_a_spreadsheet_would_change_have_an_apostrophe() {
+        let options = Options { format: Format::Csv, is_for_spreadsheet: true, ..Options::default() };
+        for text in
+            ["=1+1", "+1", "-1", "@x", "\t=1", "007", "16.10", "1e5", "2016-01-02", "12:30", "1/2", "5 %"]
+        {
+            assert_eq!(guarded(options, text.as_bytes()), format!("'{text}").as_bytes());
+        }
+        for text in ["", "a", "10.0.0.1", "eu-west-1", "5 GB", "v1.2", "e", "1f3a", "a=b", "Øre 5"] {
+            assert_eq!(guarded(options, text.as_bytes()), text.as_bytes());
+        }
+    }
+
+    #[test]
+    fn a_spreadsheet_gets_dates_it_knows() {
+        let times =
+            || [vec![Cell::Time(1_451_606_400_000_000_000)], vec![Cell::Time(1_451_606_400_500_000_000)]];
+        let columns = ["time", "first"];
+        assert!(written(true, columns, times()).ends_with("2016-01-01 00:00:00,2016-01-01 00:00:00.5\n"));
+        assert!(written(false, columns, times()).ends_with("1451606400000000000,1451606400500000000\n"));
+    }
+}

@@ -1,0 +1,40 @@
+//! The read path.
+//!
+//! 1. [`plan`] validates the statement and computes its time range and [`window`]s. It resolves sources,
+//!    wildcards and types against the schema from [`source`], and decides which work is pushed down to the
+//!    cores.
+//! 2. [`exec`] scans each source on all cores, merges the rows, and evaluates [`functions`], limits and
+//!    subqueries.
+//! 3. [`result`] passes chunks of the result to a sink that encodes them.
+//!
+//! [`select`] drives these steps, and [`control`] enforces limits and cancellation. [`show`] runs schema
+//! queries, whose conditions become [`tag_filter`]s.
+
+pub mod control;
+pub mod encode;
+pub mod error;
+pub mod exec;
+pub mod explain;
+pub mod functions;
+pub mod into;
+pub mod plan;
+mod reject;
+pub mod result;
+pub mod rows;
+pub mod select;
+pub mod show;
+pub mod source;
+pub mod tag_filter;
+pub mod window;
+
+pub use control::{Control, End, Limits};
+pub use error::QueryError;
+pub use reject::Reject;
+pub use result::{Cell, Cells, ResultSink, Series};
+pub use select::{Context, select};
+pub use source::{ChunkStream, DataSource, Place};
+
+#[cfg(test)]
+mod conformance_tests;
+#[cfg(test)]
+mod select_tests;

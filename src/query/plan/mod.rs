@@ -1,0 +1,563 @@
+//! Turns a SELECT into a plan: the columns to read, the aggregates to push down to the cores, the function
+//! calls to run, and the output columns.
+//!
+//! Planning has four stages:
+//! - [`compile`] runs the semantic checks and finds the time range ([`condition`]) and the windows.
+//! - [`rewrite`] resolves sources, wildcards and [`types`].
+//! - [`plan`] builds the scans ([`inputs`], [`where_clause`], [`partials`]), the [`calls`] and the output
+//!   columns ([`columns`], [`eval`]).
+//! - [`pushdown`] passes a LIMIT down to subqueries.
+
+pub mod calls;
+pub mod columns;
+pub mod compile;
+pub mod condition;
+pub mod eval;
+pub mod inputs;
+pub mod partials;
+pub mod placeholders;
+pub mod prune;
+pub mod pushdown;
+pub mod rewrite;
+pub mod time_literal;
+pub mod types;
+pub mod where_clause;
+
+use std::borrow::Cow;
+
+use hashbrown::HashMap;
+use tidemark_engine::model::{FieldType, TagFilter, Value};
+use tidemark_engine::scan::filter::Division;
+use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
+use tidemark_influxql::ast::{DataType, Expr, Field, Fill, VarRef};
+
+use super::control::Control;
+use super::error::Result;
+use super::functions::fill::fill_value;
+use super::window::Windows;
+use calls::widen;
+use columns::{column_names, field_name, output_fields, text};
+use eval::ColumnExpr;
+use inputs::{Input, Inputs};
+use partials::Partials;
+use placeholders::with_stand_ins;
+use pushdown::{Prefix, push_down_limit};
+use rewrite::{MeasurementAt, Resolved, ResolvedSource, calls_in, refs_in, type_at, type_in};
+use types::{Type, is_selector};
+use where_clause::{split_condition, typed};
+
+pub use calls::{CallInput, CallNode, CallPlan};
+
+/// The plan of one SELECT.
+#[derive(Debug)]
+pub struct Plan {
+    /// Columns read from the sources, in order.
+    pub inputs: Vec<Input>,
+    /// The GROUP BY tags, starting with those of the outer query.
+    pub dimensions: Vec<String>,
+    /// The number of leading `dimensions` that group the output rows.
+    pub outer_dimensions: usize,
+    /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
+    pub final_dimensions: usize,
+    pub sources: Vec<PlannedSource>,
+    pub calls: Vec<CallPlan>,
+    /// Indexes into `inputs` of the auxiliary columns, which accompany selected points or are returned
+    /// unchanged.
+    pub aux: Vec<usize>,
+    /// The number of `aux` columns that the statement itself names. The rest are tags for the outer query.
+    pub own_aux: usize,
+    pub outputs: Vec<Output>,
+    pub names: Vec<String>,
+    /// For SELECT INTO, the tags of each written point. Their outputs follow the named columns.
+    pub point_tags: Vec<String>,
+    /// The time range and the GROUP BY time() interval.
+    pub windows: Windows,
+    pub fill: Fill,
+    pub ascending: bool,
+    pub limit: u64,
+    pub offset: u64,
+    pub slimit: u64,
+    pub soffset: u64,
+    /// For a regrouped subquery with calls, the most rows that the outer query reads from each of its series.
+    pub gathered_rows_max: u64,
+    /// The inclusive time range to read. It can exceed the query's range because some calls look back.
+    pub read: (i64, i64),
+    /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
+    pub partials: Option<Partials>,
+    /// Whether no selected field has a known type, in which case the result is empty.
+    pub is_null: bool,
+}
+
+#[derive(Debug)]
+pub enum PlannedSource {
+    Measurement(Box<MeasurementScan>),
+    Subquery(Box<SubqueryRead>),
+}
+
+/// The scan of one measurement.
+#[derive(Debug, Clone)]
+pub struct MeasurementScan {
+    pub at: MeasurementAt,
+    pub series: Option<TagFilter>,
+    pub rows: Option<ScanExpr>,
+    pub columns: Vec<ScanColumn>,
+    /// For each input, its index in `columns`.
+    pub positions: Vec<Option<usize>>,
+}
+
+/// A subquery and the mapping from its output columns to the outer query's inputs.
+#[derive(Debug)]
+pub struct SubqueryRead {
+    pub plan: Plan,
+    /// The outer query's condition, evaluated on the subquery's output columns.
+    pub filter: Option<ColumnExpr>,
+    /// For each input, the index of the subquery's output column.
+    pub positions: Vec<Option<usize>>,
+    /// Set if the subquery produces only the first rows of each series, which may not be enough.
+    pub prefix: Option<Prefix>,
+}
+
+/// The source of an output column's values.
+#[derive(Debug)]
+pub enum Output {
+    /// The unmodified result of a call.
+    Call(usize),
+    /// An auxiliary column, by index into [`Plan::aux`].
+    Aux(usize),
+    /// An expression over the call results followed by the auxiliary columns.
+    Computed(Box<ColumnExpr>),
+    /// A GROUP BY tag that the outer query reads.
+    Dimension(usize),
+    /// A per-row tag that the outer query reads, by index into [`Plan::aux`].
+    Tag(usize),
+    Absent,
+}
+
+impl Plan {
+    /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
+    pub fn is_gathered(&self) -> bool {
+        self.outer_dimensions < self.dimensions.len()
+    }
+
+    /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled
+    /// windows count too, and a range of years has millions of them.
+    pub fn rows_wanted(&self) -> u64 {
+        match self.limit {
+            _ if self.is_gathered() => self.gathered_rows_max,
+            0 => u64::MAX,
+            limit => limit.saturating_add(self.offset),
+        }
+    }
+
+    /// Returns whether there is a single source, and a single source in every subquery.
+    pub fn reads_one_measurement(&self) -> bool {
+        match self.sources.as_slice() {
+            [PlannedSource::Measurement(_)] => true,
+            [PlannedSource::Subquery(read)] => read.plan.reads_one_measurement(),
+            _ => false,
+        }
+    }
+
+    pub fn reads_subquery(&self) -> bool {
+        self.sources.iter().any(|source| matches!(source, PlannedSource::Subquery(_)))
+    }
+}
+
+/// Builds the plan for a top-level SELECT.
+pub async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
+    let mut dimensions = resolved.dimensions.clone();
+    dimensions.sort();
+    dimensions.dedup();
+    let count = dimensions.len();
+    let mut plan =
+        Planner { resolved, final_dimensions: count, control }.plan(dimensions, count, &[]).await?;
+    push_down_limit(&mut plan, control.limits().windows_max());
+    Ok(plan)
+}
+
+/// The approximate cost of one planning step per field, in nanoseconds. A wildcard can expand to thousands of
+/// fields.
+const FIELD_NS: u64 = 300;
+
+struct Planner<'a> {
+    resolved: &'a Resolved,
+    final_dimensions: usize,
+    control: &'a Control,
+}
+
+impl Planner<'_> {
+    /// Charges one planning step over `fields` fields to the yield budget.
+    async fn spent(&self, fields: usize) -> Result<()> {
+        self.control.spent(FIELD_NS * fields as u64).await
+    }
+
+    /// Plans one SELECT. `outer_tags` lists the tags that the outer query reads; they are output after the
+    /// fields.
+    async fn plan(
+        &self,
+        dimensions: Vec<String>,
+        outer_dimensions: usize,
+        wanted_tags: &[String],
+    ) -> Result<Plan> {
+        let resolved = self.resolved;
+        let compiled = &resolved.compiled;
+        for field in &resolved.fields {
+            // Type errors in the select list are reported even if no data matches.
+            resolved.type_of(&field.expr)?;
+            self.spent(1).await?;
+        }
+        let mut statement = compiled.statement.clone();
+        statement.fields.clone_from(&resolved.fields);
+        let fields = output_fields(&statement);
+        self.spent(2 * fields.len()).await?;
+        let names = column_names(&fields, None);
+        self.spent(fields.len()).await?;
+        let windows = Windows {
+            interval: compiled.interval,
+            zone: compiled.zone,
+            start: compiled.start,
+            end: compiled.end,
+        };
+
+        let mut found_calls: Vec<&Expr> = Vec::new();
+        let mut refs: Vec<&VarRef> = Vec::new();
+        for field in &fields {
+            calls_in(&field.expr, &mut found_calls);
+            refs_in(&field.expr, &mut refs);
+        }
+        let point_tags = self.point_tags(&dimensions);
+        refs.extend(&point_tags);
+        let mut call_exprs: Vec<&Expr> = Vec::new();
+        let mut calls_at: HashMap<String, Vec<usize>> = HashMap::new();
+        for expr in found_calls {
+            let same_text = calls_at.entry(text(expr)).or_default();
+            if !same_text.iter().any(|at| call_exprs[*at] == expr) {
+                same_text.push(call_exprs.len());
+                call_exprs.push(expr);
+            }
+            self.spent(1).await?;
+        }
+        refs.sort();
+        refs.dedup();
+        self.spent(refs.len()).await?;
+        let mut inputs = Inputs::default();
+        // The auxiliary columns are the first inputs, in the same order.
+        for var in &refs {
+            inputs.position(&var.name, self.kind(var));
+            self.spent(1).await?;
+        }
+        let mut aux: Vec<usize> = (0..inputs.list.len()).collect();
+        let own_aux = aux.len();
+        let selector =
+            call_exprs.len() == 1 && matches!(call_exprs[0], Expr::Call(call) if is_selector(&call.name));
+        let mut calls = Vec::new();
+        let mut call_positions: Vec<Option<usize>> = Vec::new();
+        for expr in &call_exprs {
+            let Expr::Call(call) = expr else { continue };
+            self.spent(1).await?;
+            if resolved.type_of(expr)? == Type::Unknown {
+                call_positions.push(None);
+                continue;
+            }
+            let planned = self.call(call, windows, selector, &mut inputs)?;
+            call_positions.push(planned.is_some().then_some(calls.len()));
+            calls.extend(planned);
+        }
+        let is_null = if call_exprs.is_empty() {
+            !refs.iter().any(|var| self.kind(var) != Type::Unknown)
+        } else {
+            calls.is_empty()
+        };
+
+        // A nonexistent field has no type, but a numeric fill still gives it a value.
+        let is_filled = matches!(compiled.fill, Fill::Integer(_) | Fill::Number(_));
+        let slot = |expr: &Expr| -> Option<Option<usize>> {
+            if let Expr::Call(_) = expr
+                && let Some(at) = calls_at.get(&text(expr))
+                && let Some(at) = at.iter().find(|at| call_exprs[**at] == expr)
+            {
+                return Some(call_positions[*at]);
+            }
+            if let Expr::VarRef(var) = expr {
+                let kind = self.kind(var);
+                let at = inputs.known(&var.name, kind).filter(|at| *at < own_aux)?;
+                return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + at));
+            }
+            None
+        };
+        let stand_ins = self.stand_ins(&call_exprs, &call_positions)?;
+        let shown: Cow<'_, [Field]> = match stand_ins.is_empty() {
+            true => Cow::Borrowed(&fields),
+            false => Cow::Owned(fields.iter().map(|field| with_stand_ins(field, &stand_ins)).collect()),
+        };
+        let mut outputs = Vec::with_capacity(fields.len() + wanted_tags.len());
+        for field in shown.iter() {
+            outputs.push(match slot(field.expr.unparenthesized()) {
+                Some(Some(at)) if at < calls.len() => Output::Call(at),
+                Some(Some(at)) => Output::Aux(at - calls.len()),
+                Some(None) => Output::Absent,
+                None => Output::Computed(Box::new(ColumnExpr::compile(&field.expr, Division::Float, &slot)?)),
+            });
+            self.spent(1).await?;
+        }
+        outputs.extend(point_tags.iter().filter_map(|tag| {
+            let input = inputs.known(&tag.name, Type::Tag)?;
+            aux.iter().position(|at| *at == input).map(Output::Aux)
+        }));
+        for tag in wanted_tags {
+            outputs.push(match dimensions.iter().position(|dimension| dimension == tag) {
+                Some(at) => Output::Dimension(at),
+                None if call_exprs.is_empty() => {
+                    let input = inputs.position(tag, Type::Tag);
+                    Output::Tag(aux.iter().position(|at| *at == input).unwrap_or_else(|| {
+                        aux.push(input);
+                        aux.len() - 1
+                    }))
+                }
+                None => Output::Absent,
+            });
+        }
+
+        let mut read = (compiled.start, compiled.end);
+        for call in &calls {
+            widen(&call.node, &mut read);
+        }
+        let mut sources = Vec::with_capacity(resolved.sources.len());
+        for source in &resolved.sources {
+            match source {
+                ResolvedSource::Measurement(at) => {
+                    if let Some(scan) = self.measurement(at, &inputs.list).await? {
+                        sources.push(PlannedSource::Measurement(Box::new(scan)));
+                    }
+                }
+                ResolvedSource::Subquery(inner) => {
+                    // Boxed, because subqueries nest.
+                    let planned = Box::pin(self.subquery(inner, &inputs.list, &dimensions, read));
+                    if let Some(read) = planned.await? {
+                        sources.push(PlannedSource::Subquery(Box::new(read)));
+                    }
+                }
+            }
+        }
+        self.spent(inputs.list.len() + calls.len()).await?;
+        Ok(Plan {
+            partials: Partials::of(&calls, &aux, &inputs.list, &sources, read, windows),
+            inputs: inputs.list,
+            dimensions,
+            outer_dimensions,
+            final_dimensions: self.final_dimensions,
+            sources,
+            calls,
+            aux,
+            own_aux,
+            outputs,
+            names,
+            point_tags: point_tags.into_iter().map(|tag| tag.name.clone()).collect(),
+            windows,
+            fill: compiled.fill,
+            ascending: compiled.ascending,
+            limit: statement.limit,
+            offset: statement.offset,
+            slimit: statement.slimit,
+            soffset: statement.soffset,
+            gathered_rows_max: u64::MAX,
+            read,
+            is_null,
+        })
+    }
+
+    /// Returns the tags named in `top` and `bottom`, which SELECT INTO writes as tags of the new points.
+    /// Fields named there are not written.
+    fn point_tags(&self, dimensions: &[String]) -> Vec<&VarRef> {
+        let mut tags: Vec<&VarRef> = Vec::new();
+        if self.resolved.compiled.statement.target.is_none() {
+            return tags;
+        }
+        for field in &self.resolved.fields {
+            let Expr::Call(call) = &field.expr else { continue };
+            if !matches!(call.name.as_str(), "top" | "bottom") || call.args.len() <= 2 {
+                continue;
+            }
+            for argument in &call.args[1..call.args.len() - 1] {
+                if let Expr::VarRef(var) = argument
+                    && self.kind(var) == Type::Tag
+                    && !dimensions.contains(&var.name)
+                    && !tags.contains(&var)
+                {
+                    tags.push(var);
+                }
+            }
+        }
+        tags
+    }
+
+    fn kind(&self, var: &VarRef) -> Type {
+        let kind = type_in(&self.resolved.sources, var);
+        // `::field` never means a tag.
+        if kind == Type::Tag && var.data_type == Some(DataType::AnyField) { Type::Unknown } else { kind }
+    }
+
+    /// Returns the calls that have no input, each with the literal that `fill(number)` substitutes for it. A
+    /// call whose result type is independent of its input, such as `mean(missing)`, is filled like any other.
+    fn stand_ins<'e>(
+        &self,
+        calls: &[&'e Expr],
+        positions: &[Option<usize>],
+    ) -> Result<Vec<(&'e Expr, Expr)>> {
+        let mut found = Vec::new();
+        for (expr, _) in calls.iter().zip(positions).filter(|(_, position)| position.is_none()) {
+            let field_type = match self.resolved.type_of(expr)? {
+                Type::Tag => Some(FieldType::Float),
+                other => other.field_type(),
+            };
+            let Some(field_type) = field_type else { continue };
+            let literal = match fill_value(self.resolved.compiled.fill, field_type) {
+                Some(Value::Float(value)) => Expr::Number(value),
+                Some(Value::Integer(value)) => Expr::Integer(value),
+                Some(Value::Unsigned(value)) => Expr::Unsigned(value),
+                _ => continue,
+            };
+            found.push((*expr, literal));
+        }
+        Ok(found)
+    }
+
+    /// Plans the scan of a measurement. Returns `None` if it has none of the requested fields or no series
+    /// can match.
+    async fn measurement(&self, at: &MeasurementAt, inputs: &[Input]) -> Result<Option<MeasurementScan>> {
+        let mut columns = Vec::new();
+        let mut positions = Vec::with_capacity(inputs.len());
+        let mut has_field = false;
+        for input in inputs {
+            let there = type_at(&at.schema, &input.name);
+            let is_field = at
+                .schema
+                .fields
+                .binary_search_by(|(name, _)| name.as_slice().cmp(input.name.as_bytes()))
+                .is_ok();
+            let column = match (input.kind, there) {
+                (Type::Unknown, _) => None,
+                (Type::Tag, _) => Some(ScanColumn::Tag { name: input.name.clone().into_bytes() }),
+                (kind, _) if is_field => kind.field_type().map(|as_type| ScanColumn::Field {
+                    name: input.name.clone().into_bytes(),
+                    as_type,
+                    cast: true,
+                }),
+                // The name is a field in another source but not in this one, so it has no value here.
+                _ => None,
+            };
+            has_field |= matches!(column, Some(ScanColumn::Field { .. }));
+            positions.push(column.map(|column| {
+                columns.push(column);
+                columns.len() - 1
+            }));
+            self.spent(1).await?;
+        }
+        if !has_field {
+            return Ok(None);
+        }
+        let (series, rows) = match &self.resolved.compiled.condition {
+            None => (None, None),
+            Some(condition) => {
+                let typed = typed(condition, &self.resolved.sources);
+                self.control.between_steps().await?;
+                split_condition(&typed, at)?
+            }
+        };
+        if series == Some(TagFilter::Constant(false)) {
+            return Ok(None);
+        }
+        Ok(Some(MeasurementScan { at: at.clone(), series, rows, columns, positions }))
+    }
+
+    async fn subquery(
+        &self,
+        inner: &Resolved,
+        inputs: &[Input],
+        dimensions: &[String],
+        read: (i64, i64),
+    ) -> Result<Option<SubqueryRead>> {
+        // The subquery groups by the outer query's tags, then by its own. A raw subquery without LIMIT or
+        // OFFSET can ignore its own tags, because the result is the same: all series of an outer tag set, in
+        // time order.
+        let statement = &inner.compiled.statement;
+        let is_ungrouped = inner.compiled.is_raw
+            && (statement.limit, statement.offset) == (0, 0)
+            && inner.sources.iter().all(|source| matches!(source, ResolvedSource::Measurement(_)));
+        let mut inner_dimensions = dimensions.to_vec();
+        let mut own: Vec<String> = inner
+            .dimensions
+            .iter()
+            .filter(|own| !is_ungrouped && !dimensions.contains(own))
+            .cloned()
+            .collect();
+        own.sort();
+        own.dedup();
+        inner_dimensions.extend(own);
+        let mut widened = inner.clone();
+        // If an outer call reads beyond the time range, a subquery that inherited the range must read that
+        // far too.
+        if widened.compiled.start == self.resolved.compiled.start {
+            widened.compiled.start = read.0;
+        }
+        if widened.compiled.end == self.resolved.compiled.end {
+            widened.compiled.end = read.1;
+        }
+        let fields = {
+            let mut statement = inner.compiled.statement.clone();
+            statement.fields.clone_from(&inner.fields);
+            output_fields(&statement)
+        };
+        let mut wanted_tags: Vec<String> = Vec::new();
+        let mut locate = |name: &str| -> Option<usize> {
+            if let Some(at) = fields.iter().position(|field| field_name(field) == name) {
+                return Some(at);
+            }
+            // The name is a GROUP BY tag of either query.
+            if inner.dimensions.iter().chain(dimensions).any(|dimension| dimension == name) {
+                let at = wanted_tags.iter().position(|tag| tag == name).unwrap_or_else(|| {
+                    wanted_tags.push(name.to_string());
+                    wanted_tags.len() - 1
+                });
+                return Some(fields.len() + at);
+            }
+            None
+        };
+        let positions: Vec<Option<usize>> = inputs
+            .iter()
+            .map(|input| if input.kind == Type::Unknown { None } else { locate(&input.name) })
+            .collect();
+        if positions.iter().all(Option::is_none) {
+            return Ok(None);
+        }
+        let filter = match &self.resolved.compiled.condition {
+            None => None,
+            Some(condition) => {
+                let mut condition = Expr::clone(condition);
+                let mut located: Vec<(VarRef, usize)> = Vec::new();
+                condition.walk_mut(&mut |expr| {
+                    let Expr::VarRef(var) = expr else { return };
+                    match locate(&var.name) {
+                        Some(at) => located.push((var.clone(), at)),
+                        // A name that the subquery does not return evaluates to the empty string.
+                        None => *expr = Expr::String(String::new()),
+                    }
+                });
+                Some(ColumnExpr::compile(&condition, Division::Integer, &|expr| match expr {
+                    Expr::VarRef(var) => {
+                        located.iter().find(|(held, _)| held == var).map(|(_, at)| Some(*at))
+                    }
+                    _ => None,
+                })?)
+            }
+        };
+        // SLIMIT and SOFFSET apply where series are read, summed over all enclosing queries.
+        let outer = &self.resolved.compiled.statement;
+        let statement = &mut widened.compiled.statement;
+        statement.slimit = statement.slimit.saturating_add(outer.slimit);
+        statement.soffset = statement.soffset.saturating_add(outer.soffset);
+        let planner = Planner { resolved: &widened, ..*self };
+        let plan = planner.plan(inner_dimensions, dimensions.len(), &wanted_tags).await?;
+        Ok(Some(SubqueryRead { plan, filter, positions, prefix: None }))
+    }
+}

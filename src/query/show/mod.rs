@@ -1,0 +1,323 @@
+//! SHOW statements, which read the schema from the cores or read the cluster metadata.
+//!
+//! Series names, columns and errors match InfluxDB 1.8. SHOW SERIES, SHOW FIELD KEYS and the cardinality
+//! statements cover one retention policy (the source's or the default). SHOW MEASUREMENTS, SHOW TAG KEYS and
+//! SHOW TAG VALUES cover the whole database.
+
+pub mod cardinality;
+#[cfg(any(test, feature = "sim"))]
+pub mod fixture;
+pub mod meta;
+pub mod schema;
+pub mod tags;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidemark_engine::model::{TimeRange, series_key};
+use tidemark_engine::task::sort::{let_go, sorted};
+use tidemark_engine::task::yield_budget::Pace;
+use tidemark_influxql::ast::{
+    BinaryOp, Expr, NameOrAll, ShowFieldKeys, ShowMeasurements, ShowOn, ShowSeries, Source,
+};
+use tidemark_meta::{Data, Privilege, UserInfo};
+
+use super::error::{QueryError, Result};
+use super::result::{Cell, Cut, ResultSink, Series};
+use super::source::DataSource;
+use schema::{Condition, Names};
+
+/// The context of one statement.
+#[derive(Debug, Clone, Copy)]
+pub struct Request<'a> {
+    /// The statement's resolved database, which replaces its `ON` clause. Empty if there is none.
+    pub database: &'a str,
+    /// The retention policy of a statement without sources. Empty means the database's default.
+    pub retention_policy: &'a str,
+    /// The current time, in nanoseconds since the Unix epoch.
+    pub now: i64,
+    /// The memory limit per core for one schema query.
+    pub budget_bytes: u64,
+    pub pace: &'a Pace,
+}
+
+impl<'a> Request<'a> {
+    /// Returns the statement's database, or an error if there is none.
+    pub fn required_database(&self) -> Result<&'a str> {
+        if self.database.is_empty() { Err(QueryError::database_required()) } else { Ok(self.database) }
+    }
+}
+
+/// The rows per result chunk, and the approximate cost in nanoseconds of producing and encoding one row.
+const PIECE_ROWS: usize = 1_000;
+const ROW_NS: u64 = 300;
+
+/// LIMIT and OFFSET. A limit of 0 means unlimited.
+#[derive(Debug, Clone, Copy)]
+struct Page {
+    limit: u64,
+    offset: u64,
+}
+
+impl Page {
+    /// Returns OFFSET + LIMIT, or 0 if there is no limit.
+    fn rows_read(&self) -> u64 {
+        if self.limit == 0 { 0 } else { self.offset.saturating_add(self.limit) }
+    }
+}
+
+/// Sends the rows that fall within `page`, in chunks. Sends nothing if there are none.
+async fn send(
+    sink: &mut impl ResultSink,
+    pace: &Pace,
+    cut: Cut,
+    name: &[u8],
+    columns: &[&str],
+    rows: impl Iterator<Item = Vec<Cell>>,
+    page: Page,
+) -> Result<()> {
+    let (mut rows, mut at) = (rows, 0);
+    let end = if page.limit == 0 { u64::MAX } else { page.rows_read() };
+    let mut piece = Vec::new();
+    while at < end
+        && let Some(row) = rows.next()
+    {
+        if at >= page.offset {
+            piece.push(row);
+        }
+        at += 1;
+        pace.spent(ROW_NS).await;
+        if piece.len() == PIECE_ROWS {
+            let piece = std::mem::take(&mut piece);
+            sink.series(Series { cut, ..Series::from_rows(name, columns, piece) }).await?;
+        }
+    }
+    if !piece.is_empty() {
+        sink.series(Series { cut, ..Series::from_rows(name, columns, piece) }).await?;
+    }
+    let_go(rows, pace).await;
+    Ok(())
+}
+
+/// A series' measurement and tags.
+type Parts = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
+
+fn parts(key: &[u8]) -> Parts {
+    let tags = series_key::tags(key).map(|(tag, value)| (tag.into_owned(), value.into_owned()));
+    (series_key::measurement(key).into_owned(), tags.collect())
+}
+
+pub async fn series(
+    statement: &ShowSeries,
+    request: &Request<'_>,
+    source: &impl DataSource,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
+    let condition = Condition::new(statement.condition.as_ref(), request)?;
+    let page = Page { limit: statement.limit, offset: statement.offset };
+    // Series are sorted by unescaped measurement and tags. With a time range, InfluxDB queries the shards
+    // instead, so they are sorted by escaped key.
+    let mut keys: Vec<(Parts, Vec<u8>)> = Vec::new();
+    for (place, names) in Names::by_place(&statement.sources, request, source)? {
+        // InfluxDB's index is per database, so it lists all series if the retention policy has any shard.
+        let places = match condition.time {
+            Some(_) => vec![place],
+            None if source.group_ranges(&place, TimeRange::ALL).is_empty() => Vec::new(),
+            None => source.places(&place.database)?,
+        };
+        for place in places {
+            let found = schema::series(source, &place, &names, &condition, page.rows_read(), request).await?;
+            let by_key = condition.time.is_some();
+            keys.reserve(found.len());
+            for key in found {
+                keys.push((if by_key { (key.clone(), Vec::new()) } else { parts(&key) }, key));
+                request.pace.spent(ROW_NS).await;
+            }
+        }
+    }
+    let keys = sorted(keys, request.pace).await;
+    let rows = keys.into_iter().map(|(_, key)| vec![Cell::String(key)]);
+    send(sink, request.pace, Cut::Rows, b"", &["key"], rows, page).await
+}
+
+pub async fn field_keys(
+    statement: &ShowFieldKeys,
+    request: &Request<'_>,
+    source: &impl DataSource,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
+    let mut fields: BTreeMap<Vec<u8>, BTreeSet<_>> = BTreeMap::new();
+    for (place, names) in Names::by_place(&statement.sources, request, source)? {
+        for schema in schema::schema(source, &place, &names, TimeRange::ALL, request).await? {
+            // A field with several types is listed once per type, sorted by type name.
+            let named = schema.fields.into_iter().map(|(field, kind)| (field, kind.name()));
+            fields.entry(schema.measurement).or_default().extend(named);
+        }
+    }
+    for (measurement, fields) in fields {
+        let row = |(name, kind): (Vec<u8>, &'static str)| vec![Cell::String(name), Cell::text(kind)];
+        let columns = ["fieldKey", "fieldType"];
+        let page = Page { limit: statement.limit, offset: statement.offset };
+        let rows = fields.into_iter().map(row);
+        send(sink, request.pace, Cut::Rows, &measurement, &columns, rows, page).await?;
+    }
+    Ok(())
+}
+
+/// Executes SHOW MEASUREMENTS. `meta` and `user` restrict `ON *.*` to the databases that the user may read.
+pub async fn measurements(
+    statement: &ShowMeasurements,
+    request: &Request<'_>,
+    source: &impl DataSource,
+    meta: &Data,
+    user: Option<&UserInfo>,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
+    if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
+        return Err(QueryError::statement("SHOW MEASUREMENTS doesn't support time in WHERE clause"));
+    }
+    let (scope, qualified) = scope(statement, request, meta, user)?;
+    let sources: Vec<Source> = statement.source.iter().cloned().map(Source::Measurement).collect();
+    let names = Names::new(&sources)?;
+    let mut rows = BTreeSet::new();
+    for (database, retention_policy) in scope {
+        let places = match &retention_policy {
+            Some(policy) => vec![source.place(&database, policy)?],
+            None => source.places(&database)?,
+        };
+        let holding = match &statement.condition {
+            Some(condition) => Some(measurements_where(condition, source, &places, request).await?),
+            None => None,
+        };
+        for place in places {
+            let mut found = schema::measurements(source, &place, &names, request).await?;
+            if let Some(holding) = &holding {
+                found.retain(|name| holding.contains(name));
+            }
+            rows.extend(found.into_iter().map(|name| match qualified {
+                true => {
+                    vec![name, database.clone().into_bytes(), place.retention_policy.clone().into_bytes()]
+                }
+                false => vec![name],
+            }));
+        }
+    }
+    let rows = rows.into_iter().map(|row| row.into_iter().map(Cell::String).collect());
+    let page = Page { limit: statement.limit, offset: statement.offset };
+    let columns: &[&str] = if qualified { &["name", "database", "retention policy"] } else { &["name"] };
+    send(sink, request.pace, Cut::Never, b"measurements", columns, rows, page).await
+}
+
+/// Returns the databases and retention policies to list (`None` means all policies), and whether the rows
+/// include those names. A nonexistent database yields an empty list.
+fn scope(
+    statement: &ShowMeasurements,
+    request: &Request<'_>,
+    meta: &Data,
+    user: Option<&UserInfo>,
+) -> Result<(Vec<(String, Option<String>)>, bool)> {
+    let name = match &statement.on {
+        Some(ShowOn { database: NameOrAll::All, retention_policy: Some(NameOrAll::All) }) => {
+            let readable = |name: &str| user.is_none_or(|user| user.may(Privilege::Read, name));
+            let all = meta.databases.iter().filter(|database| readable(&database.name));
+            return Ok((all.map(|database| (database.name.clone(), None)).collect(), true));
+        }
+        Some(ShowOn { database: NameOrAll::All, .. }) => {
+            return Err(QueryError::statement(
+                "query 'SHOW MEASUREMENTS ON *' not supported. use 'ON *.*' or specify a database",
+            ));
+        }
+        _ => request.required_database()?,
+    };
+    if meta.database(name).is_none() {
+        return Ok((Vec::new(), false));
+    }
+    Ok(match statement.on.as_ref().and_then(|on| on.retention_policy.as_ref()) {
+        Some(NameOrAll::Name(policy)) => (vec![(name.to_owned(), Some(policy.clone()))], true),
+        Some(NameOrAll::All) => (vec![(name.to_owned(), None)], true),
+        None => (vec![(name.to_owned(), None)], false),
+    })
+}
+
+/// Returns the measurements that satisfy a condition in any of the retention policies.
+///
+/// The condition applies to measurements rather than series. `a = 'x'` matches if any series has that value.
+/// `a != 'x'` matches if the measurement has the tag and no series has that value.
+async fn measurements_where(
+    condition: &Expr,
+    source: &impl DataSource,
+    places: &[super::Place],
+    request: &Request<'_>,
+) -> Result<BTreeSet<Vec<u8>>> {
+    let tags = super::tag_filter::names(condition).into_iter().filter(|name| *name != "_name");
+    let tags = tags.map(|name| name.as_bytes().to_vec()).collect::<Vec<_>>();
+    let mut values: TagValues = BTreeMap::new();
+    let mut names = BTreeSet::new();
+    for place in places {
+        names.extend(schema::measurements(source, place, &Names::all(), request).await?);
+        if tags.is_empty() {
+            continue;
+        }
+        for (measurement, tag, value) in schema::tag_values(source, place, tags.clone(), request).await? {
+            values.entry(tag).or_default().entry(measurement).or_default().push(value);
+            request.pace.spent(ROW_NS).await;
+        }
+    }
+    let names: Vec<Vec<u8>> = names.into_iter().collect();
+    holding(condition, &names, &values)
+}
+
+/// Tag values by tag key, then by measurement.
+type TagValues = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<Vec<u8>>>>;
+
+fn holding(condition: &Expr, names: &[Vec<u8>], values: &TagValues) -> Result<BTreeSet<Vec<u8>>> {
+    let binary = match condition {
+        Expr::Paren(inner) => return holding(inner, names, values),
+        Expr::Binary(binary) => binary,
+        // InfluxDB prints its syntax tree here.
+        Expr::Boolean(value) => {
+            return Err(QueryError::statement(format!("&influxql.BooleanLiteral{{Val:{value}}}")));
+        }
+        other => return Err(QueryError::statement(format!("invalid condition expression: {other}"))),
+    };
+    let negated = match binary.op {
+        BinaryOp::And => {
+            let right = holding(&binary.right, names, values)?;
+            return Ok(holding(&binary.left, names, values)?.intersection(&right).cloned().collect());
+        }
+        BinaryOp::Or => {
+            let right = holding(&binary.right, names, values)?;
+            return Ok(holding(&binary.left, names, values)?.union(&right).cloned().collect());
+        }
+        BinaryOp::Equal | BinaryOp::Matches => false,
+        BinaryOp::NotEqual | BinaryOp::NotMatches => true,
+        _ => return Err(QueryError::statement("invalid tag comparison operator")),
+    };
+    let symbol = binary.op.symbol();
+    let Expr::VarRef(tag) = &binary.left else {
+        return Err(QueryError::statement(format!("left side of '{symbol}' must be a tag key")));
+    };
+    let regex;
+    let matches: &dyn Fn(&[u8]) -> bool = match &binary.right {
+        Expr::String(wanted) => &|value| value == wanted.as_bytes(),
+        Expr::Regex(pattern) => {
+            regex = pattern.compile().map_err(QueryError::statement)?;
+            &|value| regex.is_match(value)
+        }
+        _ => {
+            return Err(QueryError::statement(format!(
+                "right side of '{symbol}' must be a tag value string"
+            )));
+        }
+    };
+    if tag.name == "_name" {
+        return Ok(names.iter().filter(|name| matches(name) != negated).cloned().collect());
+    }
+    let by_measurement = values.get(tag.name.as_bytes()).into_iter().flatten();
+    Ok(by_measurement
+        .filter(|(_, values)| values.iter().any(|value| matches(value)) != negated)
+        .map(|(measurement, _)| measurement.clone())
+        .collect())
+}

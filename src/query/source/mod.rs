@@ -1,0 +1,66 @@
+//! The interface between the query layer and stored data.
+//!
+//! The query layer reads only through [`DataSource`]. The server's implementation sends each request to the
+//! cores that own the relevant shards, and tests use an in-memory implementation. A source returns one stream
+//! or reply per core, and [`super::exec::merge`] merges them.
+
+use tidemark_engine::Result as EngineResult;
+use tidemark_engine::model::TimeRange;
+use tidemark_engine::scan::request::{CatalogReply, CatalogRequest, ScanChunk, ScanRequest};
+
+use super::error::Result;
+
+#[cfg(any(test, feature = "sim"))]
+pub mod memory;
+pub mod merge_schema;
+
+/// The names of a database and one of its retention policies, both known to exist.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Place {
+    pub database: String,
+    pub retention_policy: String,
+}
+
+/// Read access to the data on all cores. Each query or core has its own instance.
+pub trait DataSource {
+    type Stream: ChunkStream;
+
+    /// Allows [`query_schema`](Self::query_schema) to return cached results that may be stale. The caller
+    /// must call [`validate_cached_schema`](Self::validate_cached_schema) before it acts on them.
+    fn trust(&self) {}
+
+    /// Returns whether all results since [`allow_cached_schema`](Self::allow_cached_schema) were current.
+    /// Later results are always current.
+    async fn is_confirmed(&self) -> bool {
+        true
+    }
+
+    /// Resolves a retention policy. An empty name means the database's default. Fails with "database not
+    /// found: x", "default retention policy not set for: x" or "retention policy not found: x".
+    fn place(&self, database: &str, retention_policy: &str) -> Result<Place>;
+
+    /// Returns all retention policies of a database.
+    fn places(&self, database: &str) -> Result<Vec<Place>>;
+
+    /// Returns the time ranges of the shard groups that overlap `time`, in ascending order.
+    fn group_ranges(&self, place: &Place, time: TimeRange) -> Vec<TimeRange>;
+
+    /// Returns the number of shards that overlap `time`, for EXPLAIN.
+    fn shard_count(&self, place: &Place, time: TimeRange) -> u64;
+
+    /// Runs a schema query and returns one reply per core. The source sets `request.shards` to the policy's
+    /// shards that overlap `request.time`.
+    async fn catalog(&self, place: &Place, request: &CatalogRequest) -> Result<Vec<CatalogReply>>;
+
+    /// Starts a scan and returns one stream per core that owns shards in `request.time`. The source sets
+    /// `request.shards`. Dropping a stream cancels its scan.
+    async fn scan(&self, place: &Place, request: &ScanRequest) -> Result<Vec<Self::Stream>>;
+}
+
+/// The chunks of a scan on one core, in the order documented on [`ScanChunk`].
+pub trait ChunkStream {
+    async fn next(&mut self) -> EngineResult<Option<ScanChunk>>;
+
+    /// Returns the scan's peak memory use in bytes. The value is final once the scan has ended.
+    fn peak_bytes(&self) -> u64;
+}

@@ -1,0 +1,603 @@
+//! The production runtime: one pinned glommio executor per core.
+//!
+//! This module works around the following defects in glommio:
+//!
+//! * **Missed wakeups.** If a time slice expires before it starts, because the OS ran another process in the
+//!   meantime, the executor can sleep although a task is runnable. Timers bound such sleeps. The [`ticker`]
+//!   timers run while the core has work and after a fully used time slice, and the [`heartbeat`] always runs.
+//!   The tasks that these timers wake can be missed too, so an [`Alarm`] backs them up. The time slice that
+//!   first sets the timers is effectively unlimited; see [`FIRST_SLICE`].
+//! * **Unfair scheduling.** A queue that becomes active gets the lowest virtual time, and every socket event
+//!   ends the current time slice. Writes that arrive in small chunks therefore leave queries less than their
+//!   share. To compensate, a [`short_query`] gets longer time slices.
+//! * **Panics.** A panic in a task would leave the core partly working, so panics abort the process instead.
+//! * **Shutdown.** Unfinished tasks are dropped after the executor has stopped, and spawning panics at that
+//!   point; see [`spawn_into`]. The blocking thread panics if a call outlives the executor; see
+//!   [`finish_blocking_calls`].
+
+mod alarm;
+mod heartbeat;
+mod short_query;
+mod spin;
+mod ticker;
+
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::LazyLock;
+use std::task::Poll;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
+use tidemark_engine::disk::uring::finish_blocking_calls;
+use tidemark_engine::task::yield_budget::ask_whether_a_turn_is_over;
+
+use self::alarm::Alarm;
+use self::heartbeat::{AFTER_WORK, Beats};
+use self::short_query::ShortQuery;
+use self::spin::Awake;
+use self::ticker::{Ticker, ticked};
+use super::host::{MEMLOCK_BYTES_PER_CORE, step_behind_cores};
+use super::{Door, LocalFuture, Priority, Runtime};
+
+/// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
+/// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
+const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
+
+/// Size of the registered read buffers for each of a core's three rings. The size is reduced to fit the
+/// locked memory limit. Reads that do not fit use ordinary memory.
+const IO_MEMORY_BYTES: usize = 4 << 20;
+const IO_MEMORY_BYTES_MIN: usize = 64 << 10;
+
+/// Memory that the kernel locks for the three rings themselves. A core cannot start without it.
+const RINGS_BYTES: usize = 64 << 10;
+const _: () = assert!(RINGS_BYTES + 3 * IO_MEMORY_BYTES_MIN <= MEMLOCK_BYTES_PER_CORE as usize);
+
+/// Number of backup timers for the heartbeat. A core can only sleep forever if the machine is paused until
+/// the last one is due (2 to 400 seconds) and is paused again at that moment.
+const BEATS_MISSED_MAX: usize = 3;
+
+/// Time slices for queries, after which a core polls for messages from other cores and completed I/O.
+///
+/// A write needs about eight such polls, so these values determine write latency while queries run. Shorter
+/// slices slow queries down: by 2% at 250 µs, 4% at 100 µs, and 6% at 50 µs.
+const ANSWER_LOOKS: Duration = Duration::from_micros(150);
+const QUERY_LOOKS: Duration = Duration::from_micros(100);
+
+/// Time slice for all other work. With 5 ms (and 100 ms for background work), waiting for messages between
+/// busy cores dominated write and query latency.
+const TURN: Duration = Duration::from_micros(500);
+
+/// Length of a core's first time slice, which only sets the timers and then ends.
+///
+/// With 500 µs on a busy machine, the slice expired before it started in one of a thousand startups. The core
+/// then slept forever, because no timer was set yet.
+const FIRST_TURN: Duration = Duration::from_secs(3600);
+
+/// Returns a queue's CPU shares, which apply when all queues are busy, and its maximum time slice.
+///
+/// When a queue becomes active, glommio uses the shortest slice among the waiting queues and ignores the
+/// running one. No slice may therefore be much longer than the others. With 2 ms for `Control`, every queue
+/// got 2 ms slices whenever a `Control` task became ready during a slice.
+///
+/// glommio allows at most 1,000 shares. On a core that is saturated with writes, a long query gets one
+/// seventh of the time, the same as background work. With 400 shares it got two fifths, which delayed writes.
+fn shares(priority: Priority) -> (Shares, Latency) {
+    match priority {
+        Priority::Control => (Shares::Static(1000), Latency::Matters(TURN)),
+        Priority::Ingest => (Shares::Static(600), Latency::Matters(TURN)),
+        Priority::Answer => (Shares::Static(500), Latency::Matters(ANSWER_LOOKS)),
+        Priority::Query => (Shares::Static(100), Latency::Matters(QUERY_LOOKS)),
+        Priority::Background => (Shares::Static(100), Latency::Matters(TURN)),
+    }
+}
+
+/// The origin of monotonic time for all cores.
+static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+struct Core {
+    queues: [TaskQueueHandle; 5],
+    random: Cell<u64>,
+    /// The ticker for queries, followed by the ticker for other work.
+    tickers: [Rc<Ticker>; 2],
+    awake: Rc<Awake>,
+    beats: Rc<Beats>,
+    /// Set when the running query marks itself as long.
+    is_long_said: Rc<Cell<bool>>,
+}
+
+thread_local! {
+    /// Whether the main task of this thread's core has ended.
+    static HAS_ENDED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Spawns a task, or drops it if the core has stopped. This makes spawning safe in any `Drop` implementation.
+fn spawn_into(queue: TaskQueueHandle, task: impl Future<Output = ()> + 'static) {
+    if !HAS_ENDED.get() {
+        glommio::spawn_local_into(task, queue).expect("a core's queues live as long as the core").detach();
+    }
+}
+
+impl Core {
+    fn new(seed: u64) -> Self {
+        let executor = glommio::executor();
+        let queues = Priority::ALL.map(|priority| {
+            let (shares, latency) = shares(priority);
+            executor.create_task_queue(shares, latency, priority.name())
+        });
+        let queue = queues[Priority::Control as usize];
+        let beats = Beats::new();
+        let others = Ticker::of_others(queue, &beats);
+        let awake = Awake::new(queues[Priority::Answer as usize], Rc::clone(&others));
+        let tickers = [Ticker::of_queries(queue, &others), others];
+        let (random, is_long_said) = (Cell::new(seed), Rc::default());
+        Self { awake, beats, queues, random, tickers, is_long_said }
+    }
+
+    fn short_query(&self, task: LocalFuture<()>, ticker: &Rc<Ticker>) -> ShortQuery {
+        let (ticker, is_long_said) = (Rc::clone(ticker), Rc::clone(&self.is_long_said));
+        ShortQuery::new(task, ticker, self.queue(Priority::Query), is_long_said)
+    }
+
+    /// Spawns a query in the interactive queue.
+    fn spawn_query(&self, task: LocalFuture<()>, ticker: Rc<Ticker>) {
+        let query = self.short_query(task, &ticker);
+        spawn_into(self.queue(Priority::Answer), query.guarded(ticker));
+    }
+
+    fn queue(&self, priority: Priority) -> TaskQueueHandle {
+        self.queues[priority as usize]
+    }
+
+    fn ticker(&self, priority: Priority) -> Rc<Ticker> {
+        let is_query = matches!(priority, Priority::Query | Priority::Answer);
+        Rc::clone(&self.tickers[usize::from(!is_query)])
+    }
+
+    /// Returns whether the core has run any work recently.
+    fn is_working(&self) -> bool {
+        self.tickers.iter().any(|ticker| ticker.is_quick.get())
+    }
+}
+
+impl Door for Core {
+    fn spawn(&self, priority: Priority, task: LocalFuture<()>) {
+        if priority == Priority::Control {
+            return spawn_into(self.queue(priority), task);
+        }
+        let ticker = self.ticker(priority);
+        if priority == Priority::Query {
+            return self.spawn_query(task, ticker);
+        }
+        let mut task = ticked(task, ticker);
+        if priority != Priority::Answer {
+            return spawn_into(self.queue(priority), task);
+        }
+        let awake = Rc::clone(&self.awake);
+        let answering = poll_fn(move |cx| {
+            let polled = pin!(&mut task).poll(cx);
+            awake.stay();
+            polled
+        });
+        spawn_into(self.queue(priority), answering);
+    }
+
+    fn spawn_between_nodes(&self, priority: Priority, mut task: LocalFuture<()>) {
+        let (ticker, beats) = (self.ticker(priority), Rc::clone(&self.beats));
+        let moving = poll_fn(move |cx| {
+            beats.talk();
+            let polled = task.as_mut().poll(cx);
+            ticker.guard();
+            polled
+        });
+        spawn_into(self.queue(priority), moving);
+    }
+
+    fn rest(&self) {
+        self.tickers[0].rest();
+    }
+
+    fn is_long_query(&self) -> bool {
+        glommio::executor().current_task_queue() == self.queue(Priority::Query)
+    }
+
+    fn count_as_long(&self) {
+        self.is_long_said.set(true);
+    }
+
+    fn spawn_long_query(&self, task: LocalFuture<()>) {
+        spawn_into(self.queue(Priority::Query), ticked(task, Rc::clone(&self.tickers[0])));
+    }
+
+    fn begin_query(&self, task: LocalFuture<()>, is_enough: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
+        let (answers, ticker) = (self.queue(Priority::Answer), Rc::clone(&self.tickers[0]));
+        if !self.is_calm() || glommio::executor().current_task_queue() != answers {
+            // The core is busy, or the connection has not moved to the interactive queue yet.
+            self.spawn_query(task, ticker);
+            return Box::pin(std::future::ready(()));
+        }
+        let mut query = Some(self.short_query(task, &ticker));
+        Box::pin(poll_fn(move |cx| {
+            let Some(running) = &mut query else { return Poll::Ready(()) };
+            if running.poll(cx).is_ready() {
+                return Poll::Ready(());
+            }
+            if !is_enough() {
+                return Poll::Pending;
+            }
+            if let Some(query) = query.take() {
+                spawn_into(answers, query.guarded(Rc::clone(&ticker)));
+            }
+            Poll::Ready(())
+        }))
+    }
+
+    fn is_calm(&self) -> bool {
+        !self.tickers[1].is_quick.get() && !self.is_long_query()
+    }
+
+    fn stay_awake(&self) {
+        self.awake.stay();
+    }
+
+    fn sleep(&self, time: Duration) -> LocalFuture<()> {
+        Box::pin(glommio::timer::sleep(time))
+    }
+
+    fn beat(&self) -> LocalFuture<()> {
+        Box::pin(Rc::clone(&self.beats).next())
+    }
+
+    fn wall_ns(&self) -> i64 {
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
+    }
+
+    fn monotonic_ns(&self) -> u64 {
+        STARTED.elapsed().as_nanos() as u64
+    }
+
+    fn random(&self) -> u64 {
+        let state = self.random.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
+        self.random.set(state);
+        super::mix(state)
+    }
+
+    fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        // If the queue is full, the work is dropped and the caller gets `None`.
+        let _ = helper().try_send(work);
+    }
+}
+
+/// Capacity of the helper thread's queue. Further work is rejected, because a longer queue suggests a
+/// password-guessing attack.
+const HELPER_QUEUE_MAX: usize = 1024;
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// Returns the queue of the process's helper thread, starting the thread on first use.
+fn helper() -> &'static flume::Sender<Work> {
+    static HELPER: std::sync::OnceLock<flume::Sender<Work>> = std::sync::OnceLock::new();
+    HELPER.get_or_init(|| {
+        let (sender, receiver) = flume::bounded::<Work>(HELPER_QUEUE_MAX);
+        std::thread::Builder::new()
+            .name("helper".to_owned())
+            .spawn(move || {
+                step_behind_cores();
+                for work in receiver {
+                    work();
+                }
+            })
+            .expect("failed to spawn the helper thread");
+        sender
+    })
+}
+
+/// Spawns a thread, pinned to `cpu` if given, that runs the future returned by `main` to completion.
+/// `memlock_bytes` is this core's share of the locked memory limit.
+pub fn start_core<F, T>(
+    core: usize,
+    cpu: Option<usize>,
+    memlock_bytes: usize,
+    seed: u64,
+    life: impl FnOnce(Runtime) -> F + Send + 'static,
+) -> std::io::Result<CoreThread<T>>
+where
+    F: Future<Output = T> + 'static,
+    T: Send + 'static,
+{
+    let placement = cpu.map_or(Placement::Unbound, Placement::Fixed);
+    let io_memory =
+        (memlock_bytes.saturating_sub(RINGS_BYTES) / 3).clamp(IO_MEMORY_BYTES_MIN, IO_MEMORY_BYTES);
+    let (begin, begun) = flume::bounded(1);
+    let handle = LocalExecutorBuilder::new(placement)
+        .name(&format!("core-{core}"))
+        .spin_before_park(SPIN_BEFORE_PARK)
+        .io_memory(io_memory)
+        // Applies to the default queue, in which the core starts.
+        .preempt_timer(FIRST_TURN)
+        .spawn(move || async move {
+            let _ = begin.send(());
+            ask_whether_a_turn_is_over(|| glommio::executor().need_preempt());
+            let core = Rc::new(Core::new(seed));
+            let working = Rc::clone(&core);
+            let alarm = Alarm::new(BEATS_MISSED_MAX);
+            // Set the alarm before anything waits, because the heartbeat task itself may miss its first
+            // wakeup.
+            alarm.set(AFTER_WORK);
+            let heart = Rc::clone(&core.beats).beat(alarm, move || working.is_working());
+            let control = core.queue(Priority::Control);
+            spawn_into(control, heart);
+            let living = async move {
+                // Wait for another thread, which ends the long first slice. The next slice uses this queue's
+                // length.
+                glommio::executor().spawn_blocking(|| ()).await;
+                let outcome = life(Runtime::new(core)).await;
+                finish_blocking_calls().await;
+                outcome
+            };
+            let living = glommio::spawn_local_into(living, control);
+            let outcome = living.expect("a core's queues live as long as the core").await;
+            HAS_ENDED.set(true);
+            outcome
+        })
+        .map_err(|error| std::io::Error::other(error.to_string()))?;
+    Ok(CoreThread { handle, begun })
+}
+
+/// A core's thread.
+pub struct CoreThread<T: Send + 'static> {
+    handle: glommio::ExecutorJoinHandle<T>,
+    begun: flume::Receiver<()>,
+}
+
+impl<T: Send + 'static> CoreThread<T> {
+    /// Waits until the core is running. Returns its error if it failed to start, which would otherwise go
+    /// unnoticed.
+    pub fn begun(self) -> std::io::Result<Self> {
+        match self.begun.recv() {
+            Ok(()) => Ok(self),
+            Err(_) => match self.join() {
+                Ok(_) => Err(std::io::Error::other("the thread exited immediately")),
+                Err(error) => Err(error),
+            },
+        }
+    }
+
+    /// Waits for the core to exit.
+    pub fn join(self) -> std::io::Result<T> {
+        self.handle.join().map_err(|error| std::io::Error::other(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::short_query::SHORT_QUERY;
+    use super::*;
+    use crate::AWAKE_MAX;
+
+    /// Spins for `time`, yielding every 100 µs.
+    async fn work(time: Duration) {
+        let begun = Instant::now();
+        while begun.elapsed() < time {
+            let piece = Instant::now();
+            while piece.elapsed() < Duration::from_micros(100) {
+                std::hint::spin_loop();
+            }
+            futures_lite::future::yield_now().await;
+        }
+    }
+
+    /// Spins for less than the long query threshold. Returns whether the thread was descheduled meanwhile,
+    /// because that time also counts toward the threshold.
+    async fn work_briefly() -> bool {
+        let begun = Instant::now();
+        work(SHORT_QUERY / 4).await;
+        begun.elapsed() > SHORT_QUERY / 2
+    }
+
+    #[test]
+    #[ignore = "starves concurrent tests of CPU time"]
+    fn a_core_begins_also_when_its_processor_is_busy_with_other_threads() {
+        let is_over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            for _ in 0..16 {
+                scope.spawn(|| {
+                    while !is_over.load(Ordering::Relaxed) {
+                        std::hint::spin_loop();
+                    }
+                });
+            }
+            let (begun, all_begun) = flume::unbounded();
+            let failed = (0..500).find(|_| {
+                for core in 0..20 {
+                    let begun = begun.clone();
+                    let life = move |_| async move { begun.send(core) };
+                    start_core(core, Some(0), IO_MEMORY_BYTES_MIN, 1, life).expect("started");
+                }
+                (0..20).any(|_| all_begun.recv_timeout(Duration::from_secs(20)).is_err())
+            });
+            is_over.store(true, Ordering::Relaxed);
+            assert_eq!(failed, None, "a core failed to start");
+        });
+    }
+
+    #[test]
+    fn a_query_that_works_for_long_goes_on_in_another_queue_and_hears_of_other_cores() {
+        let (ask, asked) = flume::bounded::<u32>(1);
+        let (answer, answered) = flume::bounded::<u32>(1);
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+            loop {
+                let (ask, answered) = (ask.clone(), answered.clone());
+                let found = runtime.run(Priority::Query, async move {
+                    let queue = || glommio::executor().current_task_queue();
+                    let first = queue();
+                    let is_disturbed = work_briefly().await;
+                    let still = queue();
+                    work(SHORT_QUERY * 2).await;
+                    ask.send_async(20).await.expect("the other thread is running");
+                    let heard = answered.recv_async().await.expect("the other thread responds");
+                    (is_disturbed, (first == still, first == queue(), heard))
+                });
+                let (is_disturbed, found) = found.await.expect("it ran");
+                if !is_disturbed {
+                    return found;
+                }
+            }
+        });
+        let other = std::thread::spawn(move || asked.iter().try_for_each(|number| answer.send(number + 1)));
+        let found = core.expect("started").join().expect("ended");
+        assert_eq!(found, (true, false, 21));
+        assert!(other.join().expect("no panic").is_ok());
+    }
+
+    #[test]
+    fn a_task_dropped_with_its_core_may_spawn_another() {
+        struct SpawnsOnDrop(Runtime, flume::Sender<()>);
+        impl Drop for SpawnsOnDrop {
+            fn drop(&mut self) {
+                Priority::ALL.into_iter().for_each(|priority| self.0.spawn(priority, async {}));
+                let _ = self.1.send(());
+            }
+        }
+        let (dropped, was_dropped) = flume::bounded(1);
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+            let guard = SpawnsOnDrop(runtime.clone(), dropped);
+            runtime.spawn(Priority::Background, async move {
+                let _guard = guard;
+                loop {
+                    futures_lite::future::yield_now().await;
+                }
+            });
+        });
+        core.expect("started").join().expect("ended");
+        assert_eq!(was_dropped.try_recv(), Ok(()));
+    }
+
+    #[test]
+    fn a_core_ends_after_its_blocking_calls() {
+        let (done, is_done) = flume::bounded(1);
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |_| async move {
+            let slow_call = glommio::executor().spawn_blocking(move || {
+                std::thread::sleep(Duration::from_millis(300));
+                done.send(())
+            });
+            futures_lite::future::poll_once(slow_call).await;
+        });
+        core.expect("started").join().expect("ended");
+        assert_eq!(is_done.try_recv(), Ok(()), "the blocking thread panics if its executor is gone");
+    }
+
+    #[test]
+    fn a_query_that_says_it_is_long_goes_on_in_another_queue_at_once() {
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+            let core = runtime.clone();
+            let found = runtime.run(Priority::Query, async move {
+                let before = core.is_long_query();
+                core.count_as_long().await;
+                let said = core.is_long_query();
+                let other = core.clone();
+                // The mark must not carry over to the next query.
+                let next = core.run(Priority::Query, async move {
+                    futures_lite::future::yield_now().await;
+                    other.is_long_query()
+                });
+                (before, said, next.await)
+            });
+            found.await
+        });
+        let found = core.expect("started").join().expect("ended");
+        assert_eq!(found, Some((false, true, Some(false))));
+    }
+
+    #[test]
+    fn a_query_begins_in_its_connection_and_goes_on_by_itself_when_there_is_enough_of_its_answer() {
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+            let core = runtime.clone();
+            let (answer, found) = flume::unbounded();
+            let connection = Rc::new(Cell::new(Priority::Answer));
+            runtime.spawn_moving(connection, async move {
+                let queue = || glommio::executor().current_task_queue();
+                let own = queue();
+                let done = Rc::new(Cell::new(false));
+                let is_done = Rc::clone(&done);
+                core.begin_query(async move { is_done.set(true) }, || false).await;
+                assert!(done.get(), "a short query must complete inline");
+                loop {
+                    let (pieces, received) = flume::unbounded();
+                    let first = received.clone();
+                    let query = async move {
+                        let is_disturbed = work_briefly().await;
+                        let _ = pieces.send((queue() == own, is_disturbed));
+                        work(SHORT_QUERY * 2).await;
+                        let _ = pieces.send((queue() == own, is_disturbed));
+                    };
+                    core.begin_query(query, move || !first.is_empty()).await;
+                    let pieces = [
+                        received.try_recv().ok(),
+                        received.try_recv().ok(),
+                        received.recv_async().await.ok(),
+                    ];
+                    if !pieces.iter().flatten().any(|(_, is_disturbed)| *is_disturbed) {
+                        let _ = answer.send(pieces.map(|piece| piece.map(|(is_own, _)| is_own)));
+                        return;
+                    }
+                }
+            });
+            found.recv_async().await.ok()
+        });
+        let found = core.expect("started").join().expect("ended");
+        assert_eq!(found, Some([Some(true), None, Some(false)]));
+    }
+
+    #[test]
+    fn what_another_core_sends_is_received_also_when_it_takes_longer_than_the_core_stays_awake() {
+        let (ask, asked) = flume::bounded(1);
+        let (answer, answered) = flume::bounded(1);
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+            let mut heard = Vec::new();
+            for wait in [Duration::ZERO, AWAKE_MAX / 2, AWAKE_MAX * 20] {
+                let _ = ask.send(wait);
+                heard.push(runtime.received_soon(&answered).await);
+            }
+            drop(ask);
+            heard.push(runtime.received_soon(&answered).await);
+            heard
+        });
+        let other = std::thread::spawn(move || {
+            for wait in asked {
+                std::thread::sleep(wait);
+                let _ = answer.send(wait);
+            }
+        });
+        let found = core.expect("started").join().expect("ended");
+        assert_eq!(found, [Some(Duration::ZERO), Some(AWAKE_MAX / 2), Some(AWAKE_MAX * 20), None]);
+        other.join().expect("no panic");
+    }
+
+    #[test]
+    fn a_long_query_has_short_turns_also_after_turns_that_were_used_up() {
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+            let found = runtime.run(Priority::Query, async move {
+                work(SHORT_QUERY * 2).await;
+                let mut turns = Vec::new();
+                while turns.len() < 200 {
+                    let begun = Instant::now();
+                    while !glommio::executor().need_preempt() {
+                        std::hint::spin_loop();
+                    }
+                    turns.push(begun.elapsed());
+                    futures_lite::future::yield_now().await;
+                }
+                turns.sort_unstable();
+                // Check the 75th percentile, which catches every second slice being too long.
+                turns[turns.len() * 3 / 4]
+            });
+            found.await
+        });
+        let turn = core.expect("started").join().expect("ended").expect("it ran");
+        assert!(turn < TURN * 2, "a quarter of the time slices are longer than {turn:?}");
+    }
+}

@@ -1,0 +1,399 @@
+//! The runtime abstraction: tasks, time, randomness and communication between cores.
+//!
+//! A [`Runtime`] is a cheaply cloneable handle to one core. [`glommio`] is the production implementation,
+//! with pinned threads on io_uring. `sim` is the simulated one, with a single thread, virtual time, and a
+//! task order determined by a seed.
+//!
+//! Cores communicate through flume channels, which work on any executor and wake a sleeping core. [`Gauges`]
+//! holds the only mutable state that cores share.
+
+pub mod allocator;
+pub mod glommio;
+pub mod host;
+pub mod retention_clock;
+#[cfg(feature = "sim")]
+pub mod sim;
+
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+/// How long a query on an otherwise idle core spins while it waits for another core. The other core needs 100
+/// to 150 µs to wake up and respond to a short request.
+pub const AWAKE_MAX: Duration = Duration::from_micros(150);
+
+/// Time between a core's housekeeping ticks.
+const BEAT: Duration = Duration::from_secs(1);
+
+/// Selects one of a core's task queues. Each queue has its own share of the core's time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Priority {
+    /// Work that other tasks wait for: cluster metadata, field types, mailboxes and timers.
+    Control,
+    /// Connections and writes.
+    Ingest,
+    /// Connections that send queries. Every [`Self::Query`] task also starts here.
+    Answer,
+    /// Scans and the processing of their results.
+    Query,
+    /// Snapshots and compaction.
+    Background,
+}
+
+impl Priority {
+    pub const ALL: [Self; 5] = [Self::Control, Self::Ingest, Self::Answer, Self::Query, Self::Background];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Control => "control",
+            Self::Ingest => "ingest",
+            Self::Answer => "interactive",
+            Self::Query => "query",
+            Self::Background => "background",
+        }
+    }
+}
+
+pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// The operations behind [`Runtime`], implemented for production and for simulation.
+pub trait Door {
+    fn spawn(&self, priority: Priority, task: LocalFuture<()>);
+    /// See [`Runtime::spawn_transport`].
+    fn spawn_between_nodes(&self, priority: Priority, task: LocalFuture<()>) {
+        self.spawn(priority, task);
+    }
+    /// See [`Runtime::mark_idle`].
+    fn rest(&self) {}
+    /// See [`Runtime::is_long_query`].
+    fn is_long_query(&self) -> bool {
+        false
+    }
+    /// See [`Runtime::mark_long_query`].
+    fn count_as_long(&self) {}
+    /// Spawns a task that is part of a long query.
+    fn spawn_long_query(&self, task: LocalFuture<()>) {
+        self.spawn(Priority::Query, task);
+    }
+    /// See [`Runtime::begin_query`].
+    fn begin_query(&self, task: LocalFuture<()>, is_enough: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
+        let _ = is_enough;
+        self.spawn(Priority::Query, task);
+        Box::pin(std::future::ready(()))
+    }
+    /// See [`Runtime::is_lightly_loaded`].
+    fn is_calm(&self) -> bool {
+        false
+    }
+    /// See [`Runtime::stay_awake`].
+    fn stay_awake(&self) {}
+    fn sleep(&self, time: Duration) -> LocalFuture<()>;
+    /// See [`Runtime::housekeeping_tick`].
+    fn beat(&self) -> LocalFuture<()> {
+        self.sleep(BEAT)
+    }
+    fn wall_ns(&self) -> i64;
+    fn monotonic_ns(&self) -> u64;
+    fn random(&self) -> u64;
+    /// Runs blocking work outside the cores.
+    fn offload(&self, work: Box<dyn FnOnce() + Send>);
+}
+
+/// A handle to one core's executor.
+#[derive(Clone)]
+pub struct Runtime(Rc<dyn Door>);
+
+impl Runtime {
+    pub fn new(door: Rc<dyn Door>) -> Self {
+        Self(door)
+    }
+
+    /// Spawns a task on this core. It runs until it completes or the core stops.
+    pub fn spawn(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
+        self.0.spawn(priority, Box::pin(task));
+    }
+
+    /// Spawns a task that transfers bytes between nodes.
+    ///
+    /// Such a task does not keep the core awake. The traffic may be only a heartbeat, the next message takes
+    /// time to arrive, and another node on the same machine may need the CPU.
+    pub fn spawn_between_nodes(&self, priority: Priority, task: impl Future<Output = ()> + 'static) {
+        self.0.spawn_between_nodes(priority, Box::pin(task));
+    }
+
+    /// Signals that the running task has finished responding to another node. If the core has no other
+    /// queries, it sleeps immediately, which frees the CPU for a requesting node on the same machine.
+    pub fn rest(&self) {
+        self.0.rest();
+    }
+
+    /// Returns whether the running task belongs to a long query. If so, the query's tasks on other cores
+    /// should be spawned as long too.
+    pub fn is_long_query(&self) -> bool {
+        self.0.is_long_query()
+    }
+
+    /// Demotes the running query to a long query. Use this when other tasks have done a lot of work on its
+    /// behalf.
+    pub async fn count_as_long(&self) {
+        if !self.is_long_query() {
+            self.0.count_as_long();
+            futures_lite::future::yield_now().await;
+        }
+    }
+
+    /// Spawns a task for a query. If `is_long` is true, the task starts with lower priority than short
+    /// queries.
+    pub fn spawn_query(&self, is_long: bool, task: impl Future<Output = ()> + 'static) {
+        match is_long {
+            true => self.0.spawn_long_query(Box::pin(task)),
+            false => self.spawn(Priority::Query, task),
+        }
+    }
+
+    /// Runs a query inline in the current task, which is the connection that awaits its result.
+    ///
+    /// Returns when the query completes, becomes a long query, or `should_detach` returns true. An unfinished
+    /// query continues as its own task. If the core has other work, the query is spawned as its own task from
+    /// the start.
+    pub async fn begin_query(
+        &self,
+        task: impl Future<Output = ()> + 'static,
+        is_enough: impl Fn() -> bool + 'static,
+    ) {
+        self.0.begin_query(Box::pin(task), Box::new(is_enough)).await;
+    }
+
+    /// Returns whether the core is running only short queries. Running queries inline and spinning only pay
+    /// off in that case. With writes or long queries, each part of a query has to wait for a time slice
+    /// anyway.
+    pub fn is_calm(&self) -> bool {
+        self.0.is_calm()
+    }
+
+    /// Keeps this core awake briefly because work is about to arrive.
+    pub fn stay_awake(&self) {
+        self.0.stay_awake();
+    }
+
+    /// Receives a message that another core is about to send, or returns `None` if the sender is gone.
+    ///
+    /// A lightly loaded core spins for a while first, because sleeping and waking up takes as long as a short
+    /// query.
+    pub async fn received_soon<T>(&self, receiver: &flume::Receiver<T>) -> Option<T> {
+        if self.is_calm() {
+            let ends_ns = self.monotonic_ns() + AWAKE_MAX.as_nanos() as u64;
+            while receiver.is_empty() && !receiver.is_disconnected() && self.monotonic_ns() < ends_ns {
+                futures_lite::future::yield_now().await;
+            }
+        }
+        receiver.recv_async().await.ok()
+    }
+
+    /// Spawns a task that moves to another queue whenever `priority_cell` changes.
+    pub fn spawn_moving(&self, place: Rc<Cell<Priority>>, task: impl Future<Output = ()> + 'static) {
+        self.move_to(place, Box::pin(task));
+    }
+
+    fn move_to(&self, place: Rc<Cell<Priority>>, task: LocalFuture<()>) {
+        let (runtime, priority) = (self.clone(), place.get());
+        let mut task = Some(task);
+        self.0.spawn(
+            priority,
+            Box::pin(poll_fn(move |cx| {
+                let Some(running) = &mut task else { return Poll::Ready(()) };
+                if running.as_mut().poll(cx).is_ready() {
+                    return Poll::Ready(());
+                }
+                if place.get() == priority {
+                    return Poll::Pending;
+                }
+                if let Some(task) = task.take() {
+                    runtime.move_to(place.clone(), task);
+                }
+                Poll::Ready(())
+            })),
+        );
+    }
+
+    /// Runs a future in the queue for `priority` and returns its result. Dropping the returned future cancels
+    /// the task the next time that it is polled.
+    pub fn run<T, F>(&self, priority: Priority, task: F) -> impl Future<Output = Option<T>> + use<T, F>
+    where
+        T: 'static,
+        F: Future<Output = T> + 'static,
+    {
+        let (sender, receiver) = flume::bounded(1);
+        self.spawn(priority, async move {
+            let mut task = std::pin::pin!(task);
+            // If the caller is gone, cancel the work at its next wakeup.
+            let done = poll_fn(|cx| match sender.is_disconnected() {
+                true => Poll::Ready(None),
+                false => task.as_mut().poll(cx).map(Some),
+            });
+            if let Some(value) = done.await {
+                let _ = sender.try_send(value);
+            }
+        });
+        async move { receiver.into_recv_async().await.ok() }
+    }
+
+    pub async fn sleep(&self, time: Duration) {
+        self.0.sleep(time).await;
+    }
+
+    /// Waits for the core's next housekeeping tick. Ticks occur about once a second. An idle core ticks less
+    /// often, and ticks immediately when it gets work.
+    ///
+    /// Periodic tasks should use this instead of their own timers, because it causes no extra wakeups.
+    pub async fn beat(&self) {
+        self.0.beat().await;
+    }
+
+    /// Returns the future's output, or `None` if `time` elapses first.
+    pub async fn timeout<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
+        futures_lite::future::or(async { Some(future.await) }, async {
+            self.sleep(time).await;
+            None
+        })
+        .await
+    }
+
+    /// Returns nanoseconds since the Unix epoch. This clock may jump.
+    pub fn wall_ns(&self) -> i64 {
+        self.0.wall_ns()
+    }
+
+    /// Returns monotonic nanoseconds since an arbitrary origin that all cores share.
+    pub fn monotonic_ns(&self) -> u64 {
+        self.0.monotonic_ns()
+    }
+
+    pub fn monotonic_ms(&self) -> u64 {
+        self.monotonic_ns() / 1_000_000
+    }
+
+    /// Runs blocking work, such as password hashing or name resolution, on the process's helper thread.
+    /// Returns `None` if that thread is gone or its queue is full.
+    pub async fn offload<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (sender, receiver) = flume::bounded(1);
+        self.0.offload(Box::new(move || {
+            let _ = sender.send(work());
+        }));
+        receiver.recv_async().await.ok()
+    }
+
+    /// Returns a pseudorandom number. Do not use it for secrets that outlive a request.
+    pub fn random(&self) -> u64 {
+        self.0.random()
+    }
+}
+
+/// The mixing step of splitmix64.
+fn mix(state: u64) -> u64 {
+    let z = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}
+
+/// One value per core, readable by all cores. An update is visible at the latest when the next message from
+/// the updating core arrives.
+#[derive(Clone)]
+pub struct Gauges(Arc<[AtomicU64]>);
+
+impl Gauges {
+    pub fn new(cores: usize) -> Self {
+        Self((0..cores).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    /// Returns the number of cores.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn add(&self, core: usize, amount: i64) {
+        self.0[core].fetch_add(amount as u64, Ordering::Relaxed);
+    }
+
+    pub fn set(&self, core: usize, value: u64) {
+        self.0[core].store(value, Ordering::Relaxed);
+    }
+
+    pub fn get(&self, core: usize) -> u64 {
+        self.0[core].load(Ordering::Relaxed)
+    }
+
+    pub fn sum(&self) -> u64 {
+        self.0.iter().map(|gauge| gauge.load(Ordering::Relaxed)).sum()
+    }
+
+    pub fn max(&self) -> u64 {
+        self.0.iter().map(|gauge| gauge.load(Ordering::Relaxed)).max().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    /// A backend that records each spawned task with its priority.
+    #[derive(Default)]
+    struct Queues(RefCell<Vec<(Priority, LocalFuture<()>)>>);
+
+    impl Door for Queues {
+        fn spawn(&self, priority: Priority, task: LocalFuture<()>) {
+            self.0.borrow_mut().push((priority, task));
+        }
+        fn sleep(&self, _: Duration) -> LocalFuture<()> {
+            Box::pin(std::future::pending())
+        }
+        fn wall_ns(&self) -> i64 {
+            0
+        }
+        fn monotonic_ns(&self) -> u64 {
+            0
+        }
+        fn random(&self) -> u64 {
+            0
+        }
+        fn offload(&self, _: Box<dyn FnOnce() + Send>) {}
+    }
+
+    #[test]
+    fn a_moving_task_goes_on_in_the_queue_its_place_names() {
+        let queues = Rc::new(Queues::default());
+        let runtime = Runtime::new(queues.clone());
+        let (place, steps) = (Rc::new(Cell::new(Priority::Ingest)), Rc::new(Cell::new(0)));
+        let (own_place, own_steps) = (place.clone(), steps.clone());
+        runtime.spawn_moving(place, async move {
+            for next in [Priority::Ingest, Priority::Answer, Priority::Ingest] {
+                own_place.set(next);
+                own_steps.set(own_steps.get() + 1);
+                futures_lite::future::yield_now().await;
+            }
+        });
+        let mut seen = Vec::new();
+        let mut context = Context::from_waker(Waker::noop());
+        while let Some((priority, mut task)) = { queues.0.borrow_mut().pop() } {
+            seen.push(priority);
+            if task.as_mut().poll(&mut context).is_pending() {
+                queues.0.borrow_mut().push((priority, task));
+            }
+        }
+        let [ingest, answer] = [Priority::Ingest, Priority::Answer];
+        assert_eq!(seen, [ingest, ingest, answer, ingest]);
+        assert_eq!(steps.get(), 3);
+    }
+}

@@ -1,0 +1,67 @@
+//! The node's persistent identity, stored as a single-record journal in `node` under the data directory.
+//!
+//! The random token is saved before the node asks to join, and the cluster always maps the same token to the
+//! same node ID. The identity therefore survives changes of host name and address.
+
+use tidemark_engine::disk::Disk;
+use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_engine::model::NodeId;
+use tidemark_engine::model::binary::{self, Malformed};
+use tidemark_engine::{Error, Result, coded_struct};
+
+const FOLDER: &str = "node";
+
+/// Identifies a node for the lifetime of its data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Identity {
+    pub token: u64,
+    /// The cluster ID, or 0 until the node belongs to a cluster.
+    pub cluster: u64,
+    /// The node ID, or 0 until the cluster assigns one.
+    pub node: NodeId,
+}
+
+coded_struct!(Identity { token, cluster, node });
+
+impl Identity {
+    /// Loads the identity. Returns `None` if the directory is new or predates cluster support.
+    pub async fn load<D: Disk>(disk: &D) -> Result<Option<Self>> {
+        let mut found = None;
+        let take = |offset, body: &[u8]| {
+            let malformed =
+                |Malformed(what)| Error::Corrupted { file: FOLDER.into(), offset, what: what.into() };
+            found = Some(binary::whole(body).map_err(malformed)?);
+            Ok(())
+        };
+        let (journal, _) = Journal::open(disk.clone(), FOLDER, JournalOptions::growing(), take).await?;
+        journal.close().await?;
+        Ok(found)
+    }
+
+    /// Saves the identity. It is durable when this returns.
+    pub async fn save<D: Disk>(&self, disk: &D) -> Result<()> {
+        let options = JournalOptions::growing();
+        let (journal, _) = Journal::open(disk.clone(), FOLDER, options, |_, _| Ok(())).await?;
+        journal.rewrite(&[&binary::bytes_of(self)]).await?;
+        journal.close().await
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use futures_lite::future::block_on;
+    use tidemark_engine::disk::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_the_same_after_a_power_cut() {
+        let disk = SimDisk::new(1);
+        assert_eq!(block_on(Identity::load(&disk)), Ok(None));
+        let new = Identity { token: 7, cluster: 0, node: NodeId(0) };
+        block_on(new.save(&disk)).expect("saved");
+        let member = Identity { cluster: 9, node: NodeId(3), ..new };
+        block_on(member.save(&disk)).expect("saved");
+        assert_eq!(block_on(Identity::load(&disk.crash())), Ok(Some(member)));
+    }
+}

@@ -1,0 +1,337 @@
+//! Divides the host's CPUs and memory among the cores, and opens the node's directories.
+
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use tidemark_config::Config;
+use tidemark_engine::disk::uring::{create_root, sync_folder};
+use tidemark_runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
+use tidemark_tools::{is_backup, is_data_directory};
+
+use super::wal_link::{claim_wal, link_wal, wal_ids};
+
+/// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
+pub const CORE_BYTES_MIN: u64 = 64 << 20;
+
+/// By default, at most one core is started for each this many bytes of host memory.
+const CORE_BYTES_WANTED: u64 = 128 << 20;
+
+/// Lower bound on a core's open data file limit, regardless of the descriptor limit.
+const FILES_OPEN_MIN: usize = 8;
+
+/// The resources allocated to the cores.
+#[derive(Debug, Clone)]
+pub struct Resources {
+    pub cores: usize,
+    /// Total memory budget of one core.
+    pub core_bytes: u64,
+    /// Maximum open data files per core. Together the cores use a quarter of the process's descriptors,
+    /// leaving the rest for connections and journals.
+    pub files_open_max: usize,
+    /// The CPU that each core is pinned to, if any.
+    pub cpus: Vec<Option<usize>>,
+}
+
+impl Resources {
+    pub fn divide(config: &Config, host: &Host) -> Result<Self, String> {
+        // Leave half of the memory for allocator overhead, stacks, socket buffers and the page cache.
+        let memory = match config.engine.memory.0 {
+            0 => host.memory_bytes / 2,
+            memory => memory,
+        };
+        let cores = match config.engine.cores {
+            0 => {
+                let cores = host.cpu_quota.min((host.memory_bytes / CORE_BYTES_WANTED) as usize).max(1);
+                let lockable = (host.memlock_bytes / MEMLOCK_BYTES_PER_CORE) as usize;
+                if lockable < cores {
+                    tracing::warn!(
+                        cores = lockable.max(1),
+                        cpus = cores,
+                        "core count reduced by the locked memory limit; raise it with ulimit -l or \
+                         LimitMEMLOCK=infinity"
+                    );
+                }
+                cores.min(lockable).max(1)
+            }
+            cores => cores,
+        };
+        let core_bytes = memory / cores as u64;
+        if core_bytes < CORE_BYTES_MIN {
+            return Err(format!(
+                "not enough memory: {} MiB for each of {cores} cores, but each needs {} MiB; lower \
+                 [engine] cores or raise [engine] memory",
+                core_bytes >> 20,
+                CORE_BYTES_MIN >> 20
+            ));
+        }
+        // Do not pin when there are more cores than CPUs, because that would force pairs of cores to share
+        // one.
+        let is_pinned = cores <= host.cpus.len();
+        let cpus = (0..cores).map(|core| host.cpus.get(core).copied().filter(|_| is_pinned)).collect();
+        let files_open_max = (host.files as usize / 4 / cores).max(FILES_OPEN_MIN);
+        Ok(Self { cores, core_bytes, files_open_max, cpus })
+    }
+}
+
+/// A node's directories, created and locked. Dropping the value releases the lock.
+pub struct Folders {
+    pub data: PathBuf,
+    pub meta: PathBuf,
+    _lock: fs::File,
+}
+
+impl Folders {
+    pub fn open(config: &Config) -> Result<Self, String> {
+        let told = |what: &str, path: &Path, error: io::Error| format!("{what} {}: {error}", path.display());
+        let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
+        refuse_influxdb(&data, &meta)?;
+        refuse_backups(config)?;
+        for folder in [&data, &meta] {
+            create_root(folder).map_err(|error| told("cannot create", folder, error))?;
+        }
+        let lock = lock(&data)?;
+        restrict_meta(&meta);
+        let (wal, link) = (&config.data.wal_dir, data.join("wal"));
+        let is_new = !has_catalogue(&meta);
+        if !wal.as_os_str().is_empty() && *wal != link {
+            create_root(wal).map_err(|error| told("cannot create", wal, error))?;
+            link_wal(&link, wal, is_new)?;
+            sync_folder(&data).map_err(|error| told("cannot sync", &data, error))?;
+        } else if let (Ok(place), false) = (fs::read_link(&link), link.exists()) {
+            return Err(format!(
+                "the WAL directory {} does not exist; mount it, or set data.wal-dir to its new location",
+                place.display()
+            ));
+        }
+        claim_wal(&link)?;
+        Ok(Self { data, meta, _lock: lock })
+    }
+
+    /// Returns the IDs of the existing WALs.
+    pub fn wal_ids(&self) -> Vec<u64> {
+        wal_ids(&self.data.join("wal"))
+    }
+}
+
+/// Makes the metadata, which includes password hashes, readable by its owner only. The meta directory
+/// itself keeps its mode if it also holds other things, since it may be shared.
+pub fn restrict_meta(meta: &Path) {
+    let restrict = |path: &Path, mode| {
+        if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(mode))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let path = path.display();
+            tracing::warn!(%path, %error, "failed to restrict permissions; password hashes may be exposed");
+        }
+    };
+    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
+    if entries(meta).all(|entry| entry.file_name() == "journal" || entry.file_name() == "lost+found") {
+        restrict(meta, 0o700);
+    }
+    let journal = meta.join("journal");
+    restrict(&journal, 0o700);
+    for file in entries(&journal).filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file())) {
+        restrict(&file.path(), 0o600);
+    }
+}
+
+fn has_catalogue(meta: &Path) -> bool {
+    meta.join("journal").exists()
+}
+
+/// Fails if the directories hold InfluxDB data, which this server would not read although the operator
+/// expects it to. Skips the check if Tidemark has already run there.
+fn refuse_influxdb(data: &Path, meta: &Path) -> Result<(), String> {
+    if has_catalogue(meta) {
+        return Ok(());
+    }
+    let catalogue = meta.join("meta.db");
+    let found = if catalogue.is_file() { Some(catalogue) } else { influxdb_shard(data) };
+    let Some(found) = found else { return Ok(()) };
+    Err(format!(
+        "{} belongs to an InfluxDB installation, whose files Tidemark cannot use in place. Set \
+         meta.dir and data.dir to new directories, stop influxd, and import the data with \
+         `tidemarkd import-influxdb DIR`",
+        found.display()
+    ))
+}
+
+/// Fails if a configured directory is a backup or is among its shards, which a server would delete.
+/// A directory that a server already uses is exempt: there, a backup was written into the server's directory.
+fn refuse_backups(config: &Config) -> Result<(), String> {
+    let (data, meta) = (&config.data.dir, &config.meta.dir);
+    let (wal, hints) = (&config.data.wal_dir, &config.hinted_handoff.dir);
+    let is_data_in_use = has_catalogue(meta) && is_data_directory(data);
+    let is_wal_in_use = resolve(&data.join("wal")) == resolve(wal);
+    for (key, directory, is_in_use) in [
+        ("data.dir", data, is_data_in_use),
+        // It may be a link.
+        ("data.dir", &data.join("data"), is_data_in_use),
+        ("meta.dir", meta, has_catalogue(meta)),
+        ("data.wal-dir", wal, is_data_in_use && is_wal_in_use),
+        ("hinted-handoff.dir", hints, hints.join("hints").is_dir()),
+    ] {
+        if let Some(backup) = enclosing_backup(directory).filter(|_| !is_in_use) {
+            return Err(format!(
+                "{0} is a backup, which a server would modify: set {key} to another directory. To use the \
+                 backup, run `tidemarkd restore {0}`",
+                backup.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the backup that is `directory` or contains it under `data`. An empty path is an unset key.
+fn enclosing_backup(directory: &Path) -> Option<PathBuf> {
+    [std::path::absolute(directory).ok()?, resolve(directory)?].iter().find_map(|path| {
+        let mut roots = path.ancestors().filter(|root| root == path || path.starts_with(root.join("data")));
+        roots.find(|root| is_backup(root)).map(Path::to_owned)
+    })
+}
+
+/// Returns an absolute path without symbolic links. Its last components need not exist.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    path.ancestors()
+        .find_map(|known| Some(fs::canonicalize(known).ok()?.join(path.strip_prefix(known).ok()?)))
+}
+
+/// Finds an InfluxDB shard: a `database/policy/id` directory that contains TSM files.
+fn influxdb_shard(data: &Path) -> Option<PathBuf> {
+    let folders = |folder: &Path| {
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect::<Vec<_>>()
+    };
+    // Tidemark's shards are in `data/<group>/<shard>`.
+    let is_ours = |folder: &PathBuf| folder.file_name().is_some_and(|name| name == "data" || name == "wal");
+    let databases = folders(data).into_iter().filter(|folder| !is_ours(folder));
+    let shards = databases.flat_map(|folder| folders(&folder)).flat_map(|folder| folders(&folder));
+    shards.into_iter().find(|shard| {
+        let files = fs::read_dir(shard).into_iter().flatten().flatten();
+        files.map(|file| file.path()).any(|path| path.extension().is_some_and(|ending| ending == "tsm"))
+    })
+}
+
+/// Locks the directory, because two servers using it would corrupt it.
+fn lock(folder: &Path) -> Result<fs::File, String> {
+    let path = folder.join("lock");
+    let told = |error: io::Error| format!("cannot open {}: {error}", path.display());
+    let file = fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(told)?;
+    // SAFETY: the descriptor is open as long as `file`.
+    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
+        return Err(format!("{} is in use by another process", folder.display()));
+    }
+    Ok(file)
+}
+
+/// Resolves a Unix group name or number to its ID. Returns `None` for an empty string.
+pub fn group_id(group: &str) -> Result<Option<u32>, String> {
+    if group.is_empty() {
+        return Ok(None);
+    }
+    if let Ok(id) = group.parse() {
+        return Ok(Some(id));
+    }
+    let groups = fs::read_to_string("/etc/group").map_err(|error| format!("/etc/group: {error}"))?;
+    let ids = groups.lines().filter_map(|line| {
+        let mut parts = line.split(':');
+        (parts.next()? == group).then(|| parts.nth(1)?.parse().ok())?
+    });
+    ids.map(Some).next().ok_or_else(|| {
+        format!("http.unix-socket-group: group {group} not found in /etc/group; use its numeric ID instead")
+    })
+}
+
+/// Returns the WALs that a core replays: its own, and its share of those left by a run with more cores.
+pub fn wals_replayed(core: usize, cores: usize, found: &[u64]) -> Vec<u64> {
+    let own = core as u64;
+    let left = found.iter().filter(|&&id| id >= cores as u64 && id as usize % cores == core);
+    std::iter::once(own).chain(left.copied()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_config::Effective;
+
+    use super::*;
+
+    fn host(cpus: usize, memory_bytes: u64) -> Host {
+        Host { cpus: (0..cpus).collect(), cpu_quota: cpus, memory_bytes, memlock_bytes: 8 << 20, files: 0 }
+    }
+
+    fn config(text: &str) -> Config {
+        let text = format!("[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n{text}");
+        Effective::from_text(&text, |_| None).unwrap().config().unwrap()
+    }
+
+    #[test]
+    fn only_directories_named_after_a_core_are_wals() {
+        let wal = tempfile::tempdir().unwrap();
+        for name in ["0", "12", "007", "20260101", "0.bak", "lost+found"] {
+            fs::create_dir(wal.path().join(name)).unwrap();
+        }
+        fs::write(wal.path().join("5"), "notes").unwrap();
+        assert_eq!(wal_ids(wal.path()), [0, 12]);
+    }
+
+    #[test]
+    fn cores_follow_cpus_and_memory() {
+        let divided = Resources::divide(&config(""), &host(8, 16 << 30)).unwrap();
+        assert_eq!((divided.cores, divided.core_bytes), (8, 1 << 30));
+        let divided = Resources::divide(&config(""), &host(8, 512 << 20)).unwrap();
+        assert_eq!((divided.cores, divided.core_bytes), (4, 64 << 20));
+        let divided = Resources::divide(&config(""), &host(64, 64 << 30)).unwrap();
+        assert_eq!(divided.cores, 32, "limited by 8 MiB of locked memory");
+        let refusal =
+            Resources::divide(&config("[engine]\ncores = 8\nmemory = \"256m\"\n"), &host(8, 16 << 30));
+        assert!(refusal.unwrap_err().contains("[engine] cores"));
+    }
+
+    #[test]
+    fn every_wal_is_replayed_by_exactly_one_core() {
+        let found = [0, 1, 2, 3, 4, 7];
+        let mut all: Vec<u64> = (0..2).flat_map(|core| wals_replayed(core, 2, &found)).collect();
+        all.sort_unstable();
+        assert_eq!(all, found);
+    }
+
+    #[test]
+    fn the_folders_of_an_influxdb_are_named_and_left_alone() {
+        let folder = tempfile::tempdir().unwrap();
+        let (meta, data) = (folder.path().join("meta"), folder.path().join("data"));
+        fs::create_dir_all(data.join("data/1/2")).unwrap();
+        fs::write(data.join("data/1/2/0000000001.tsm"), "").unwrap();
+        assert_eq!(refuse_influxdb(&data, &meta), Ok(()));
+        fs::create_dir_all(data.join("telegraf/autogen/3")).unwrap();
+        fs::write(data.join("telegraf/autogen/3/000000001-000000001.tsm"), "").unwrap();
+        assert!(
+            refuse_influxdb(&data, &meta).unwrap_err().contains("telegraf/autogen/3 belongs to an InfluxDB")
+        );
+        fs::create_dir_all(&meta).unwrap();
+        fs::write(meta.join("meta.db"), "").unwrap();
+        assert!(refuse_influxdb(&data, &meta).unwrap_err().contains("meta.db belongs to an InfluxDB"));
+        // An earlier version started there.
+        fs::create_dir_all(meta.join("journal")).unwrap();
+        assert_eq!(refuse_influxdb(&data, &meta), Ok(()));
+    }
+
+    #[test]
+    fn groups_are_known_by_name_and_number() {
+        assert_eq!(group_id(""), Ok(None));
+        assert_eq!(group_id("root"), Ok(Some(0)));
+        assert_eq!(group_id("42"), Ok(Some(42)));
+        assert!(group_id("no such group").is_err());
+    }
+
+    #[test]
+    fn a_folder_is_used_by_one_process_at_a_time() {
+        let folder = tempfile::tempdir().unwrap();
+        let held = lock(folder.path()).unwrap();
+        assert!(lock(folder.path()).unwrap_err().contains("in use by another process"));
+        drop(held);
+        assert!(lock(folder.path()).is_ok());
+    }
+}

@@ -1,0 +1,480 @@
+//! Assembles the server and orders its startup and shutdown.
+//!
+//! Startup inspects the host, locks the directories, binds addresses, starts one thread per core (which opens
+//! its store and replays the WAL; core 0 also opens the meta store), and then starts listening. Shutdown
+//! stops listeners, connections, services, stores and the meta store, in that order. The thread that calls
+//! [`run`] is the control thread, which waits for signals and for events from the cores.
+
+pub mod bootstrap;
+mod core_main;
+mod inputs;
+pub mod process;
+pub mod rpc_listener;
+mod tls;
+
+use std::io::{ErrorKind, Write};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use futures_lite::future::{block_on, or};
+use tidemark_config::{Config, Effective, socket_address};
+use tidemark_engine::journal::JournalOptions;
+use tidemark_influxql::time_zone;
+use tidemark_net::socket::uring;
+use tidemark_runtime::{glommio, host, retention_clock};
+
+use crate::cluster::Access;
+use crate::cores::MeshEnd;
+use crate::cores::start::{CatalogueExchange, Checkpoint, CoreSetup, ReplayGauges, StoreSetup, checkpoints};
+use bootstrap::resources::{Folders, Resources};
+use core_main::{CoreLife, Event, Order, Sockets};
+use process::log::LineWriter;
+use process::pidfile::Pidfile;
+use process::progress::Progress;
+use process::recent_logs::Recent;
+use process::signals::{Signals, Wish};
+use tls::certificates::Certificates;
+
+pub use bootstrap::resources::wals_replayed;
+
+/// Time limit for a clean shutdown, after which the process exits.
+const STOP_MAX: Duration = Duration::from_secs(30);
+
+/// How long startup waits for an address that is in use, and how often it retries.
+const TAKEN_ADDRESS_WAIT_MAX: Duration = Duration::from_secs(3);
+const TAKEN_ADDRESS_RETRY: Duration = Duration::from_millis(20);
+
+/// Maximum size of a core's live WAL. Bounds the replay time at startup.
+const WAL_BYTES_MAX: u64 = 256 << 20;
+
+/// Request bodies may use a core's memory divided by this number.
+const BODY_SHARE: u64 = 4;
+
+/// Command-line options of the server.
+#[derive(Debug, Default)]
+pub struct RunOptions {
+    pub config: Option<PathBuf>,
+    pub pidfile: Option<PathBuf>,
+    /// Overrides the configuration's `join`.
+    pub join: Option<String>,
+    pub hostname: Option<String>,
+    /// Serves only the parent process, on this Unix socket, and exits when the parent does.
+    pub receive: Option<PathBuf>,
+}
+
+/// Runs a node until it receives a shutdown signal. Errors are messages for the operator.
+pub fn run(options: &RunOptions) -> Result<(), String> {
+    let effective = Effective::load(options.config.as_deref(), |name| std::env::var(name).ok());
+    let without_effect = effective.as_ref().map(Effective::without_effect).unwrap_or_default();
+    let mut config = effective.and_then(|effective| effective.config()).map_err(|error| {
+        format!(
+            "{error}. To generate a valid configuration file run `tidemarkd config > tidemark.generated.conf`"
+        )
+    })?;
+    config.join = options.join.clone().unwrap_or(config.join);
+    config.hostname = options.hostname.clone().unwrap_or(config.hostname);
+    if let Some(socket) = &options.receive {
+        bootstrap::offline::receive_only(&mut config, socket);
+        bootstrap::offline::end_with_parent();
+    }
+    let recent = Recent::default();
+    let log = process::log::start(&config.logging, recent.clone())
+        .map_err(|error| format!("failed to start logging: {error}"))?;
+    if options.config.is_none() {
+        tracing::info!("no configuration provided, using default settings");
+    }
+    if !without_effect.is_empty() {
+        tracing::warn!(
+            keys = without_effect.join(", "),
+            "ignoring configuration keys that have no effect in Tidemark"
+        );
+    }
+    examine(&config)?;
+    let signals = Signals::watch().map_err(|error| format!("failed to install signal handlers: {error}"))?;
+    let pidfile = options.pidfile.as_deref().map(Pidfile::write).transpose()?;
+    if let Some(version) = time_zone::read_system(std::env::var_os("ZONEINFO").map(PathBuf::from)) {
+        tracing::info!(version, "using the system time zone database, which is newer than the built-in one");
+    }
+
+    let host = host::survey();
+    let resources = Resources::divide(&config, &host)?;
+    host::check(&host, resources.cores)?;
+    let folders = Folders::open(&config)?;
+    retention_clock::watch(&folders.data)?;
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        commit = crate::BUILD_COMMIT,
+        cores = resources.cores,
+        core_mib = resources.core_bytes >> 20,
+        files = host.files,
+        data = %folders.data.display(),
+        "starting"
+    );
+    let access_log = access_log(&config);
+    let lines = match (&access_log, config.http.log_enabled) {
+        (Some(file), _) => Some(file.sender()),
+        (None, is_on) => is_on.then(|| log.sender()),
+    };
+    let node = Node { config: &config, resources: &resources, folders: &folders, host: &host, recent };
+    let result = node.run(lines, access_log.as_ref(), signals);
+    match &result {
+        Ok(()) => tracing::info!("server shutdown completed"),
+        Err(error) => tracing::error!(%error, "server stopped with an error"),
+    }
+    drop(pidfile);
+    access_log.iter().chain([&log]).for_each(LineWriter::drain);
+    result
+}
+
+/// Opens the access log file, if one is configured. If that fails, requests are logged to standard error.
+fn access_log(config: &Config) -> Option<LineWriter> {
+    let path = Path::new(&config.http.access_log_path);
+    if !config.http.log_enabled || path.as_os_str().is_empty() {
+        return None;
+    }
+    match LineWriter::start(Some(path)) {
+        Ok(file) => Some(file),
+        Err(error) => {
+            let path = path.display();
+            tracing::error!(%path, %error, "failed to open the access log; using standard error");
+            None
+        }
+    }
+}
+
+/// Validates the TLS and listener settings that do not depend on the host. `tidemarkd config` also calls
+/// this.
+pub fn examine(config: &Config) -> Result<(), String> {
+    tls::examine(&config.tls)?;
+    inputs::examine(config)
+}
+
+/// The state of a node before its cores start.
+struct Node<'a> {
+    config: &'a Config,
+    resources: &'a Resources,
+    folders: &'a Folders,
+    host: &'a host::Host,
+    recent: Recent,
+}
+
+/// Startup state shared by all cores.
+struct Common {
+    certificates: Certificates,
+    access: Access,
+    about: bootstrap::join::About,
+    replayed: ReplayGauges,
+    access_log: Option<flume::Sender<String>>,
+    events: flume::Sender<Event>,
+    catalogue_way: rpc_listener::CatalogueWay,
+}
+
+impl Node<'_> {
+    /// Starts the cores and returns when they have stopped. A signal may abort startup at any point, which is
+    /// safe because no writes have been accepted yet.
+    fn run(
+        &self,
+        access_lines: Option<flume::Sender<String>>,
+        access_log: Option<&LineWriter>,
+        signals: Signals,
+    ) -> Result<(), String> {
+        let cores = self.resources.cores;
+        let config = self.config;
+        let (certificates, access) = (Certificates::read(config)?, rpc_listener::access(config)?);
+        let (mut sockets, address) = bind(config, cores)?;
+        let (node_sockets, node_address) = rpc_listener::bind(config, &access, cores);
+        for (core, socket) in sockets.iter_mut().zip(node_sockets) {
+            core.nodes = socket;
+        }
+        if node_address.is_none() && !config.join.is_empty() {
+            return Err(format!(
+                "cannot join the cluster: failed to listen on bind-address {}; the cause is logged \
+                 at info level",
+                config.bind_address
+            ));
+        }
+        let about = bootstrap::join::About {
+            http_address: rpc_listener::advertised(config, address),
+            tcp_address: rpc_listener::advertised(config, node_address),
+            is_meta: config.meta.enabled,
+            is_data: config.data.enabled,
+            cores: cores as u32,
+        };
+        let (gate, checkpoints) = checkpoints(cores);
+        let (events_sender, events) = flume::unbounded();
+        let replayed = ReplayGauges::new(cores);
+        let progress = Progress::watch(replayed.clone());
+        let common = Common {
+            certificates,
+            access,
+            about,
+            replayed,
+            access_log: access_lines,
+            events: events_sender,
+            catalogue_way: flume::unbounded(),
+        };
+        let lives = self.lives(sockets, checkpoints, common)?;
+        let (orders, lives): (Vec<_>, Vec<_>) = lives.into_iter().unzip();
+        let threads = self.start_cores(lives)?;
+
+        let starting = async {
+            for _ in 0..bootstrap::open::GATES {
+                gate.open_once().await?;
+            }
+            drop(progress);
+            // A first startup has created the journal by now.
+            bootstrap::resources::restrict_meta(&self.folders.meta);
+            wait_for(&events, cores, Event::Serving).await.map(|()| true)
+        };
+        let ended = async {
+            signals.end().await;
+            Ok(false)
+        };
+        if !block_on(or(starting, ended))? {
+            tracing::info!("signal received during startup; exiting");
+            return Ok(());
+        }
+        if let Some(address) = node_address {
+            tracing::info!(%address, "listening for other nodes");
+        }
+        if let Some(address) = address {
+            tracing::info!(%address, "listening for HTTP");
+        }
+        let http = address.map(|address| format!(": HTTP on {address}")).unwrap_or_default();
+        // The server runs whether or not its output can be written.
+        let _ = writeln!(std::io::stdout(), "tidemarkd is ready{http}");
+        process::systemd::tell(process::systemd::READY);
+
+        block_on(or(self.follow_signals(&signals, &orders, access_log), failure(&events)))?;
+        process::systemd::tell(process::systemd::STOPPING);
+        signals.end_hard_at(Instant::now() + STOP_MAX);
+        for (order, done) in [(Order::Finish, Event::Finished), (Order::Close, Event::Closed)] {
+            for core in &orders {
+                let _ = core.send(order.clone());
+            }
+            block_on(wait_for(&events, cores, done))?;
+        }
+        for (core, thread) in threads.into_iter().enumerate() {
+            thread.join().map_err(|error| format!("core {core}: {error}"))?;
+        }
+        Ok(())
+    }
+
+    /// Builds each core's startup state and the channel for sending it commands.
+    fn lives(
+        &self,
+        sockets: Vec<Sockets>,
+        checkpoints: Vec<Checkpoint>,
+        common: Common,
+    ) -> Result<Vec<(flume::Sender<Order>, CoreLife)>, String> {
+        let (config, cores) = (self.config, self.resources.cores);
+        let subscriber_tls = tls::of_subscriber(config)?;
+        let (wals, hints_folder) = (self.folders.wal_ids(), hints_folder(config, self.folders));
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
+        let parts = MeshEnd::of_all(cores).into_iter().zip(checkpoints).zip(receivers).zip(sockets);
+        let lives = parts.enumerate().map(|(core, (((end, checkpoint), receiver), sockets))| {
+            let (order, orders) = flume::unbounded();
+            let setup = CoreSetup {
+                end,
+                write_timeout: config.coordinator.write_timeout.std(),
+                store: store_setup(config, self.resources, core, &wals),
+                catalogue: CatalogueExchange { senders: senders.clone(), receiver },
+                checkpoint,
+                replayed: common.replayed.clone(),
+            };
+            let life = CoreLife {
+                config: config.clone(),
+                setup,
+                data_folder: self.folders.data.clone(),
+                meta_folder: self.folders.meta.clone(),
+                hints_folder: hints_folder.clone(),
+                body_bytes: self.resources.core_bytes / BODY_SHARE,
+                sockets,
+                certificates: common.certificates.clone(),
+                subscriber_tls: subscriber_tls.clone(),
+                access: common.access.clone(),
+                catalogue_way: common.catalogue_way.clone(),
+                about: common.about.clone(),
+                access_log: common.access_log.clone(),
+                recent: self.recent.clone(),
+                events: common.events.clone(),
+                orders,
+            };
+            (order, life)
+        });
+        Ok(lives.collect())
+    }
+
+    /// Starts one thread per core. Fails if any core cannot start, because the others would wait for it
+    /// forever.
+    fn start_cores(&self, lives: Vec<CoreLife>) -> Result<Vec<glommio::CoreThread<()>>, String> {
+        let memlock = self.host.memlock_bytes / lives.len() as u64;
+        let mut threads = Vec::with_capacity(lives.len());
+        for (core, life) in lives.into_iter().enumerate() {
+            let seed = u64::from(std::process::id()) << 32 ^ core as u64 ^ now_ns();
+            let cpu = self.resources.cpus[core];
+            threads.push(glommio::start_core(core, cpu, memlock as usize, seed, move |runtime| {
+                life.live(runtime)
+            }));
+        }
+        let begun = threads.into_iter().enumerate().map(|(core, thread)| {
+            let begun = thread.and_then(glommio::CoreThread::begun);
+            begun.map_err(|error| host::core_refused(self.host, core, &error))
+        });
+        begun.collect()
+    }
+
+    /// Handles SIGHUP until a shutdown signal arrives.
+    async fn follow_signals(
+        &self,
+        signals: &Signals,
+        cores: &[flume::Sender<Order>],
+        access_log: Option<&LineWriter>,
+    ) -> Result<(), String> {
+        while signals.next().await == Wish::Reopen {
+            tracing::info!("SIGHUP received; reopening logs and reloading certificates");
+            if let Some(Err(error)) = access_log.map(LineWriter::reopen) {
+                tracing::error!(%error, "failed to reopen the access log; still writing to the old file");
+            }
+            match Certificates::read(self.config) {
+                Ok(certificates) => {
+                    for core in cores {
+                        let _ = core.send(Order::Show(certificates.clone()));
+                    }
+                }
+                Err(error) => {
+                    tracing::error!(%error, "failed to reload certificates; still using the old ones")
+                }
+            }
+        }
+        tracing::info!("signal received, initializing clean shutdown");
+        Ok(())
+    }
+}
+
+/// Returns the hinted handoff directory: the configured one if it can be created, otherwise the data
+/// directory.
+fn hints_folder(config: &Config, folders: &Folders) -> PathBuf {
+    let named = &config.hinted_handoff.dir;
+    if named.as_os_str().is_empty() {
+        return folders.data.clone();
+    }
+    match std::fs::create_dir_all(named) {
+        Ok(()) => named.clone(),
+        Err(error) => {
+            let dir = named.display();
+            tracing::info!(%dir, %error, "failed to create hinted-handoff.dir; storing hints in data.dir");
+            folders.data.clone()
+        }
+    }
+}
+
+fn now_ns() -> u64 {
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .map_or(0, |since| since.as_nanos() as u64)
+}
+
+fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]) -> StoreSetup {
+    let cores = resources.cores as u64;
+    StoreSetup {
+        wal_id: core as u64,
+        wal_ids_replayed: bootstrap::resources::wals_replayed(core, resources.cores, wals),
+        bytes: resources.core_bytes - resources.core_bytes / BODY_SHARE,
+        cache_bytes_max: config.data.cache_max_memory_size.0 / cores,
+        cache_snapshot_bytes: config.data.cache_snapshot_memory_size.0,
+        cache_cold_ns: config.data.cache_snapshot_write_cold_duration.0,
+        full_cold_ns: config.data.compact_full_write_cold_duration.0,
+        wal_segment_bytes: JournalOptions::preallocated().segment_bytes,
+        wal_bytes_max: WAL_BYTES_MAX,
+        cold_codec: config.engine.cold_codec == "pco",
+        scrub_interval_ns: config.engine.scrub_interval.0,
+        files_open_max: resources.files_open_max,
+    }
+}
+
+/// Retries `check` for up to `wait_max` while the address is in use. The kernel releases a killed process's
+/// io_uring instances and their sockets shortly after it exits, so an immediate restart has to wait.
+fn wait_until_free<A: Copy, T>(
+    check: impl Fn(A) -> std::io::Result<T>,
+    address: A,
+    wait_max: Duration,
+) -> std::io::Result<T> {
+    let deadline = Instant::now() + wait_max;
+    loop {
+        match check(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(TAKEN_ADDRESS_RETRY);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Binds every core's sockets without listening yet, so that clients do not hang during WAL replay.
+fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
+    let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
+    let mut bound = None;
+    if config.http.enabled {
+        let asked = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
+        let told = |error| format!("cannot listen on {asked}: {error}");
+        wait_until_free(uring::check_free, asked, TAKEN_ADDRESS_WAIT_MAX).map_err(told)?;
+        let mut address = asked;
+        for core in &mut sockets {
+            let socket = uring::bind_tcp(address).map_err(told)?;
+            // With port 0, the other cores reuse the port assigned to the first socket.
+            address = uring::local_address(&socket).map_err(told)?;
+            core.http = Some(socket);
+        }
+        bound = Some(address);
+    }
+    if config.http.unix_socket_enabled {
+        let path = &config.http.bind_socket;
+        let mode = u32::from_str_radix(config.http.unix_socket_permissions.trim_start_matches("0o"), 8);
+        let group = bootstrap::resources::group_id(&config.http.unix_socket_group)?;
+        let mode = mode.unwrap_or(0o777);
+        let bind = |path| uring::bind_unix(path, mode, group);
+        let socket = wait_until_free(bind, path.as_path(), TAKEN_ADDRESS_WAIT_MAX);
+        // Core 0 accepts connections and distributes them to the other cores.
+        sockets[0].unix = Some(socket.map_err(|error| format!("{}: {error}", path.display()))?);
+    }
+    for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {
+        core.inputs = inputs;
+    }
+    Ok((sockets, bound))
+}
+
+/// Waits until every core has reported `wanted`. Returns an error if a core fails.
+async fn wait_for(events: &flume::Receiver<Event>, cores: usize, wanted: Event) -> Result<(), String> {
+    let mut missing = cores;
+    while missing > 0 {
+        match events.recv_async().await {
+            Ok(Event::Failed(error)) => return Err(error),
+            Ok(event) if event == wanted => missing -= 1,
+            Ok(_) => {}
+            Err(_) => return Err("a core stopped unexpectedly".to_owned()),
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a core fails and returns its error.
+async fn failure(events: &flume::Receiver<Event>) -> Result<(), String> {
+    wait_for(events, usize::MAX, Event::Closed).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cores_share_the_size_of_the_cache_and_each_has_the_size_of_a_snapshot() {
+        let text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n\
+            cache-max-memory-size = \"800m\"\ncache-snapshot-memory-size = \"10m\"\n";
+        let config = Effective::from_text(text, |_| None).unwrap().config().unwrap();
+        let resources = Resources { cores: 4, core_bytes: 1 << 30, files_open_max: 100, cpus: vec![None; 4] };
+        let setup = store_setup(&config, &resources, 1, &[]);
+        assert_eq!((setup.cache_bytes_max, setup.cache_snapshot_bytes), (200 << 20, 10 << 20));
+    }
+}

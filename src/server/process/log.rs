@@ -1,0 +1,175 @@
+//! Logging. Cores format lines and a dedicated thread writes them, so a slow terminal or pipe never blocks a
+//! core.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tidemark_config::Logging;
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+
+use super::recent_logs::Recent;
+
+/// Capacity of the line queue. Lines are dropped when it is full.
+const LINES_MAX: usize = 10_000;
+
+/// How long shutdown waits for a blocked log.
+const DRAIN_MAX: Duration = Duration::from_secs(1);
+
+/// A handle to the thread that writes log lines.
+pub struct LineWriter {
+    /// An empty line is a flush marker, which the thread acknowledges on `written`.
+    lines: flume::Sender<String>,
+    written: flume::Receiver<()>,
+    /// When logging to a file, its path and the channel that passes a reopened file to the thread.
+    file: Option<(PathBuf, flume::Sender<File>)>,
+}
+
+impl LineWriter {
+    /// Starts a thread that appends lines to `file`, or writes them to standard error.
+    pub fn start(file: Option<&Path>) -> std::io::Result<Self> {
+        let mut out: Box<dyn Write + Send> = match file {
+            None => Box::new(std::io::stderr()),
+            Some(path) => Box::new(open(path)?),
+        };
+        let (lines, receiver) = flume::bounded::<String>(LINES_MAX);
+        let (reopen, reopened) = flume::unbounded::<File>();
+        let (told, written) = flume::unbounded();
+        std::thread::Builder::new().name("log".to_owned()).spawn(move || {
+            for line in receiver {
+                if line.is_empty() {
+                    let _ = told.send(());
+                    continue;
+                }
+                if let Some(file) = reopened.try_iter().last() {
+                    out = Box::new(file);
+                }
+                // There is nowhere to report a failure to write the log.
+                let _ = out.write_all(line.as_bytes());
+            }
+        })?;
+        Ok(Self { lines, written, file: file.map(|path| (path.to_owned(), reopen)) })
+    }
+
+    /// Reopens the file after log rotation. On error, the old file stays in use.
+    pub fn reopen(&self) -> std::io::Result<()> {
+        if let Some((path, reopen)) = &self.file {
+            let _ = reopen.send(open(path)?);
+        }
+        Ok(())
+    }
+
+    pub fn sender(&self) -> flume::Sender<String> {
+        self.lines.clone()
+    }
+
+    /// Waits, with a timeout, until all queued lines are written.
+    pub fn drain(&self) {
+        if self.lines.send_timeout(String::new(), DRAIN_MAX).is_ok() {
+            let _ = self.written.recv_timeout(DRAIN_MAX);
+        }
+    }
+}
+
+fn open(path: &Path) -> std::io::Result<File> {
+    File::options().create(true).append(true).open(path)
+}
+
+/// Buffers one event and queues it for the log thread when dropped.
+pub struct EventWriter {
+    lines: flume::Sender<String>,
+    text: Vec<u8>,
+}
+
+impl Write for EventWriter {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.text.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for EventWriter {
+    fn drop(&mut self) {
+        if !self.text.is_empty() {
+            let text = String::from_utf8_lossy(&self.text).into_owned();
+            let _ = self.lines.try_send(text);
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Events(flume::Sender<String>);
+
+impl MakeWriter<'_> for Events {
+    type Writer = EventWriter;
+
+    fn make_writer(&self) -> EventWriter {
+        EventWriter { lines: self.0.clone(), text: Vec::with_capacity(256) }
+    }
+}
+
+/// Starts logging to standard error in the configured format. Warnings and errors also go to `recent`.
+pub fn start(config: &Logging, recent: Recent) -> std::io::Result<LineWriter> {
+    use std::io::IsTerminal;
+    let writer = LineWriter::start(None)?;
+    let level = match config.level.to_ascii_lowercase().as_str() {
+        "error" => LevelFilter::ERROR,
+        "warn" => LevelFilter::WARN,
+        "debug" => LevelFilter::DEBUG,
+        _ => LevelFilter::INFO,
+    };
+    // Log only warnings and errors from dependencies.
+    let targets = tracing_subscriber::filter::Targets::new()
+        .with_default(LevelFilter::WARN.min(level))
+        .with_target("tidemark", level)
+        .with_target("tidemark_engine", level)
+        .with_target("tidemark_net", level);
+    let events = Events(writer.sender());
+    let layer = match config.format.as_str() {
+        "json" => tracing_subscriber::fmt::layer().json().with_writer(events).with_filter(targets).boxed(),
+        form if form == "console" || form == "auto" && std::io::stderr().is_terminal() => {
+            tracing_subscriber::fmt::layer()
+                .with_writer(events)
+                .with_target(false)
+                .with_filter(targets)
+                .boxed()
+        }
+        _ => tracing_logfmt::builder()
+            .with_target(false)
+            .with_span_name(false)
+            .with_span_path(false)
+            .layer()
+            .with_writer(events)
+            .with_filter(targets)
+            .boxed(),
+    };
+    // A second server in the same process uses the first one's logger.
+    let _ = tracing_subscriber::registry().with(layer).with(recent.with_filter(LevelFilter::WARN)).try_init();
+    Ok(writer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_that_was_logged_is_in_the_file_at_the_end() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("log");
+        let writer = LineWriter::start(Some(&path)).unwrap();
+        for round in 1..=100 {
+            (0..100).for_each(|_| writer.sender().send("a line\n".to_owned()).unwrap());
+            writer.drain();
+            assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 100 * round);
+        }
+    }
+}

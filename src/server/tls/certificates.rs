@@ -1,0 +1,54 @@
+//! The listeners' TLS certificates. SIGHUP reloads them without affecting open connections.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tidemark_config::Config;
+
+use crate::server::inputs::InputTls;
+use crate::server::tls;
+
+type Tls = Option<Arc<rustls::ServerConfig>>;
+
+/// Certificates loaded once and shared by all cores.
+#[derive(Clone, Default)]
+pub struct Certificates {
+    /// Set if HTTPS is enabled.
+    http: Tls,
+    inputs: InputTls,
+}
+
+impl Certificates {
+    pub fn read(config: &Config) -> Result<Self, String> {
+        Ok(Self { http: tls::of_http(config)?, inputs: tls::of_inputs(config)? })
+    }
+}
+
+/// The certificates that a core currently presents to clients.
+#[derive(Clone)]
+pub struct Shown(Rc<RefCell<Certificates>>);
+
+impl Shown {
+    pub fn new(certificates: Certificates) -> Self {
+        Self(Rc::new(RefCell::new(certificates)))
+    }
+
+    pub fn replace(&self, certificates: Certificates) {
+        *self.0.borrow_mut() = certificates;
+    }
+
+    pub fn http(&self) -> Tls {
+        self.0.borrow().http.clone()
+    }
+
+    /// Returns the TLS configuration of the `[[tcp]]` section at `position`.
+    pub fn tcp(&self, position: usize) -> Tls {
+        self.0.borrow().inputs.tcp.get(position).cloned().flatten()
+    }
+
+    /// Returns the TLS configuration of the `[[opentsdb]]` section at `position`.
+    pub fn opentsdb(&self, position: usize) -> Tls {
+        self.0.borrow().inputs.opentsdb.get(position).cloned().flatten()
+    }
+}

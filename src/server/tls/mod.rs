@@ -1,0 +1,267 @@
+//! Builds TLS configurations from PEM files and the versions and ciphers in `[tls]`.
+
+pub mod certificates;
+pub mod pem;
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::version::{TLS12, TLS13};
+use rustls::{DigitallySignedStruct, SignatureScheme, SupportedProtocolVersion};
+use tidemark_config::{Config, Tls};
+
+use super::inputs::InputTls;
+use crate::cluster::NodeTls;
+
+/// The validated `[tls]` settings.
+struct Rules {
+    provider: Arc<CryptoProvider>,
+    versions: Vec<&'static SupportedProtocolVersion>,
+}
+
+/// Rejects unsupported TLS versions and ciphers.
+pub fn examine(tls: &Tls) -> Result<(), String> {
+    Rules::new(tls).map(drop)
+}
+
+/// Returns the HTTP listener's TLS configuration, if HTTPS is enabled.
+pub fn of_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
+    let rules = Rules::new(&config.tls)?;
+    let http = &config.http;
+    let server = || rules.server("http.https-certificate", &http.https_certificate, &http.https_private_key);
+    http.https_enabled.then(server).transpose()
+}
+
+/// Returns the TLS configurations of the TCP and OpenTSDB listeners.
+pub fn of_inputs(config: &Config) -> Result<InputTls, String> {
+    let rules = Rules::new(&config.tls)?;
+    let tcp = config.tcp.iter().map(|section| {
+        let is_on = section.enabled && section.tls_enabled;
+        is_on.then(|| rules.server("tcp.certificate", &section.certificate, &section.private_key)).transpose()
+    });
+    let opentsdb = config.opentsdb.iter().map(|section| {
+        let is_on = section.enabled && section.tls_enabled;
+        is_on
+            .then(|| rules.server("opentsdb.certificate", &section.certificate, &section.private_key))
+            .transpose()
+    });
+    Ok(InputTls {
+        tcp: tcp.collect::<Result<_, String>>()?,
+        opentsdb: opentsdb.collect::<Result<_, String>>()?,
+    })
+}
+
+/// Returns the client TLS configuration for subscriptions, if they are enabled.
+pub fn of_subscriber(config: &Config) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
+    let section = &config.subscriber;
+    section
+        .enabled
+        .then(|| Rules::new(&config.tls)?.client(&section.ca_certs, section.insecure_skip_verify))
+        .transpose()
+}
+
+/// Returns the TLS configuration for connections between nodes, if a certificate is configured.
+pub fn of_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
+    let section = &config.nodes;
+    let is_on = !section.certificate.as_os_str().is_empty();
+    is_on
+        .then(|| Rules::new(&config.tls)?.nodes(&section.certificate, &section.private_key, &section.ca))
+        .transpose()
+}
+
+/// Common locations of the system CA bundle.
+const SYSTEM_CERTIFICATES: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+
+impl Rules {
+    fn new(tls: &Tls) -> Result<Self, String> {
+        let min = version(&tls.min_version, "min-version")?.unwrap_or(2);
+        let max = version(&tls.max_version, "max-version")?.unwrap_or(3);
+        let versions: Vec<_> =
+            [(2, &TLS12), (3, &TLS13)].iter().filter(|(n, _)| (min..=max).contains(n)).map(|v| v.1).collect();
+        if versions.is_empty() {
+            return Err("tls.min-version is above tls.max-version".to_owned());
+        }
+        let mut provider = rustls::crypto::ring::default_provider();
+        if !tls.ciphers.is_empty() {
+            let known: Vec<String> =
+                provider.cipher_suites.iter().map(|suite| format!("{:?}", suite.suite())).collect();
+            for cipher in &tls.ciphers {
+                if !known.iter().any(|known| is_named(known, cipher)) {
+                    return Err(format!(
+                        "tls.ciphers: {cipher} is not supported; supported ciphers are {}",
+                        known.join(", ")
+                    ));
+                }
+            }
+            // TLS 1.3 suites are not configurable, as in InfluxDB.
+            provider.cipher_suites.retain(|suite| {
+                let name = format!("{:?}", suite.suite());
+                suite.tls13().is_some() || tls.ciphers.iter().any(|cipher| is_named(&name, cipher))
+            });
+        }
+        Ok(Self { provider: Arc::new(provider), versions })
+    }
+
+    /// Builds a client configuration that trusts `ca_certs`, or the system CAs if it is empty. `skip_verify`
+    /// disables certificate verification.
+    fn client(&self, ca_certs: &str, skip_verify: bool) -> Result<Arc<rustls::ClientConfig>, String> {
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_protocol_versions(&self.versions)
+            .map_err(|error| error.to_string())?;
+        if skip_verify {
+            let verifier = Arc::new(Credulous(Arc::clone(&self.provider)));
+            let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+            return Ok(Arc::new(builder.with_no_client_auth()));
+        }
+        let mut trusted = rustls::RootCertStore::empty();
+        if ca_certs.is_empty() {
+            // Without a system CA bundle, no server is trusted.
+            let of_system =
+                SYSTEM_CERTIFICATES.iter().find_map(|file| fs::read(file).ok()).unwrap_or_default();
+            trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(&of_system).flatten());
+        } else {
+            let told = |what: String| format!("subscriber.ca-certs {what}");
+            let given = pem::certificates(Path::new(ca_certs)).map_err(told)?;
+            if trusted.add_parsable_certificates(given).0 == 0 {
+                return Err(told(format!("{ca_certs}: no valid X.509 v3 certificate found")));
+            }
+        }
+        Ok(Arc::new(builder.with_root_certificates(trusted).with_no_client_auth()))
+    }
+
+    /// Builds a server configuration. If `key` is empty, the key is read from the certificate file. `name` is
+    /// the configuration key to cite in errors.
+    fn server(
+        &self,
+        name: &str,
+        certificate: &Path,
+        key: &Path,
+    ) -> Result<Arc<rustls::ServerConfig>, String> {
+        let identity = pem::read(&self.provider, certificate, key);
+        let identity = identity.map_err(|error| format!("{name}: {error}"))?;
+        rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_protocol_versions(&self.versions)
+            .map(|builder| builder.with_no_client_auth().with_cert_resolver(Arc::new(identity)))
+            .map(Arc::new)
+            .map_err(|error| format!("{}: {error}", certificate.display()))
+    }
+
+    /// Builds a mutual TLS configuration in which both ends present certificates signed by `ca`.
+    fn nodes(&self, certificate: &Path, key: &Path, ca: &Path) -> Result<NodeTls, String> {
+        let mut trusted = rustls::RootCertStore::empty();
+        if trusted.add_parsable_certificates(pem::certificates(ca)?).0 == 0 {
+            return Err(format!("{}: no certificate", ca.display()));
+        }
+        let trusted = Arc::new(trusted);
+        let (chain, private) = certificate_and_key(certificate, key)?;
+        let told = |error: rustls::Error| format!("{}: {error}", certificate.display());
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&trusted), Arc::clone(&self.provider));
+        let verifier = verifier.build().map_err(|error| format!("{}: {error}", ca.display()))?;
+        let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_protocol_versions(&self.versions)
+            .map_err(told)?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain.clone(), private.clone_key())
+            .map_err(told)?;
+        let client = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_protocol_versions(&self.versions)
+            .map_err(told)?
+            .with_root_certificates(trusted)
+            .with_client_auth_cert(chain, private)
+            .map_err(told)?;
+        Ok(NodeTls { server: Arc::new(server), client: Arc::new(client) })
+    }
+}
+
+type Certificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+
+/// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
+fn certificate_and_key(certificate: &Path, key: &Path) -> Result<Certificate, String> {
+    let key = if key.as_os_str().is_empty() { certificate } else { key };
+    Ok((pem::certificates(certificate)?, pem::private_key(key)?))
+}
+
+/// Accepts any server certificate. Implements `insecure-skip-verify`.
+#[derive(Debug)]
+struct Credulous(Arc<CryptoProvider>);
+
+impl ServerCertVerifier for Credulous {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Parses a TLS version into its minor number (2 for `tls1.2`). Older versions are unsupported.
+fn version(text: &str, key: &str) -> Result<Option<u8>, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "" => Ok(None),
+        "tls1.2" => Ok(Some(2)),
+        "tls1.3" => Ok(Some(3)),
+        _ => Err(format!("tls.{key} must be \"tls1.2\" or \"tls1.3\", got {text:?}")),
+    }
+}
+
+/// Compares cipher suite names. Configurations write TLS 1.3 suites as `TLS_…`, and rustls as `TLS13_…`.
+fn is_named(known: &str, wanted: &str) -> bool {
+    known.eq_ignore_ascii_case(wanted)
+        || known.strip_prefix("TLS13_").is_some_and(|known| wanted.strip_prefix("TLS_") == Some(known))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(ciphers: &[&str], min: &str, max: &str) -> Result<Rules, String> {
+        let ciphers = ciphers.iter().map(|&cipher| cipher.to_owned()).collect();
+        Rules::new(&Tls { ciphers, min_version: min.to_owned(), max_version: max.to_owned() })
+    }
+
+    #[test]
+    fn versions_and_ciphers_are_those_asked_for_or_refused() {
+        assert_eq!(rules(&[], "", "").unwrap().versions.len(), 2);
+        assert_eq!(rules(&[], "tls1.3", "").unwrap().versions, [&TLS13]);
+        assert_eq!(rules(&[], "", "TLS1.2").unwrap().versions, [&TLS12]);
+        assert!(rules(&[], "tls1.0", "").is_err());
+        assert!(rules(&[], "tls1.3", "tls1.2").is_err());
+        assert!(rules(&["TLS_RSA_WITH_RC4_128_SHA"], "", "").is_err());
+        let chosen = rules(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"], "", "").unwrap();
+        assert_eq!(chosen.provider.cipher_suites.iter().filter(|suite| suite.tls13().is_none()).count(), 1);
+    }
+}

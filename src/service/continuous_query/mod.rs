@@ -1,0 +1,523 @@
+//! Runs continuous queries. Each window is computed when it ends, and again if it receives late points.
+//!
+//! The service runs on core 0 of the leader. Every `run-interval`, it performs a round:
+//!
+//! 1. Determine which queries are due, and for which windows ([`schedule`]).
+//! 2. Send new watches to every core of every node, and collect the late points that the previous watches
+//!    recorded ([`other_nodes`]).
+//! 3. Run the due queries, newest windows first, in bounded batches. A due query also covers its windows with
+//!    late points and those that failed earlier.
+//! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart.
+//!
+//! Recomputing a window replaces its result with that of the points that remain. So outside the schedule a
+//! window is computed only if it received a late point, and never if part of its source may have expired.
+//!
+//! A crash can miss late points that were not persisted yet, and those that arrive before the first round
+//! after startup. It never skips a scheduled window.
+
+mod other_nodes;
+pub mod schedule;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tidemark_engine::model::{DatabaseId, TimeRange};
+use tidemark_line_protocol::Precision;
+use tidemark_meta::{Command, ContinuousQueryRun, Data};
+use tidemark_query::result::{Cell, Collected};
+use tidemark_runtime::Priority;
+
+use crate::cores::{Cores, LateWatch, counters};
+use crate::statement::executor::{Asked, Executor};
+use crate::write::late_points::{self, Ranges};
+use crate::write::{Consistency, Owners, WriteRequest, Writer};
+use other_nodes::OtherNodes;
+use schedule::Definition;
+
+/// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
+/// queries.
+const WINDOWS_MAX: i64 = 1_000;
+
+/// Limit on the statements per query and round. The next round continues the work.
+const STATEMENTS_MAX: usize = 20;
+
+/// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
+const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
+
+/// Stored error messages are truncated to this length.
+const ERROR_BYTES_MAX: usize = 512;
+
+/// The `last_run` value in the metadata for a query that has never run.
+const NEVER: i64 = i64::MIN;
+
+/// An external request to run continuous queries immediately.
+pub struct RunRequest {
+    /// Empty matches all databases.
+    pub database: String,
+    /// Empty matches all queries.
+    pub name: String,
+    /// The time to use as the current time, in nanoseconds.
+    pub time: i64,
+    pub done: flume::Sender<Result<(), String>>,
+}
+
+/// The `[continuous_queries]` configuration.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    pub run_interval: Duration,
+    pub log_enabled: bool,
+    /// The database for `cq_query` statistics, if they are enabled.
+    pub statistics_database: Option<String>,
+}
+
+/// Rejects all run requests. Used while this node is not the leader.
+pub async fn refuse(requests: flume::Receiver<RunRequest>) {
+    while let Ok(request) = requests.recv_async().await {
+        let _ = request.done.send(Err("continuous queries run only on the leader".to_owned()));
+    }
+}
+
+type Key = (DatabaseId, String);
+
+/// The progress of one continuous query.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Progress {
+    last_run: Option<i64>,
+    due_again: Ranges,
+    /// The part of `pending` that the schedule requested. It is computed even if it has begun to expire,
+    /// which is true of every window as long as the retention period. Not persisted.
+    scheduled: Ranges,
+    error: String,
+    /// Whether the last round left work unfinished.
+    goes_on: bool,
+}
+
+/// One continuous query within a round.
+struct Job {
+    key: Key,
+    database: String,
+    definition: Definition,
+    is_due: bool,
+}
+
+pub struct Service {
+    pub cores: Cores,
+    pub executor: Executor,
+    pub writer: std::rc::Rc<Writer<Owners>>,
+    pub settings: Settings,
+    progress: BTreeMap<Key, Progress>,
+    /// Each query's text and its parsed definition.
+    definitions: BTreeMap<Key, (String, Definition)>,
+    /// Some core may hold watches, possibly those of a former leader.
+    is_watching: bool,
+    other_nodes: OtherNodes,
+    /// The time of the last scheduled round. Any query that is new now was created after it.
+    rounded_at: Option<i64>,
+}
+
+impl Service {
+    pub fn new(
+        cores: Cores,
+        executor: Executor,
+        writer: std::rc::Rc<Writer<Owners>>,
+        settings: Settings,
+    ) -> Self {
+        let data = cores.view().current();
+        let progress = data.continuous_query_runs.iter().map(|run| {
+            let progress = Progress {
+                last_run: (run.last_run != NEVER).then_some(run.last_run),
+                due_again: Ranges::new(&run.due_again),
+                scheduled: Ranges::default(),
+                error: run.error.clone(),
+                goes_on: false,
+            };
+            ((run.database, run.name.clone()), progress)
+        });
+        Self {
+            progress: progress.collect(),
+            definitions: BTreeMap::new(),
+            cores,
+            executor,
+            writer,
+            settings,
+            is_watching: true,
+            other_nodes: OtherNodes::default(),
+            rounded_at: None,
+        }
+    }
+
+    /// Runs until the core shuts down. Rounds run at query priority, but the wait between them does not.
+    pub async fn run(mut self, requests: flume::Receiver<RunRequest>) {
+        let runtime = self.cores.runtime().clone();
+        // Run the first round immediately, so that the cores get their watches.
+        let mut asked = None;
+        loop {
+            if asked.is_some() || !self.is_unused() {
+                let Some(service) = runtime.run(Priority::Query, self.turn(asked)).await else { return };
+                self = service;
+            } else {
+                self.rounded_at = Some(runtime.wall_ns());
+            }
+            let request = async { requests.recv_async().await.map(Some) };
+            let waited = async {
+                match self.is_unused() {
+                    true => runtime.beat().await,
+                    false => runtime.sleep(self.settings.run_interval).await,
+                }
+                Ok(None)
+            };
+            // The sender lives as long as the core.
+            let Ok(next) = futures_lite::future::or(request, waited).await else { return };
+            asked = next;
+        }
+    }
+
+    /// Returns whether there are no continuous queries and no leftover state to clean up.
+    fn is_unused(&self) -> bool {
+        let data = self.cores.view().current();
+        data.databases.iter().all(|database| database.continuous_queries.is_empty())
+            && self.progress.is_empty()
+            && self.definitions.is_empty()
+            && !self.is_watching
+    }
+
+    /// Serves `run_request` if there is one, and otherwise runs a scheduled round.
+    async fn turn(mut self, asked: Option<RunRequest>) -> Self {
+        match asked {
+            Some(request) => {
+                let ran = self.run_now(&request).await;
+                let _ = request.done.send(ran);
+            }
+            None => self.round(self.cores.runtime().wall_ns()).await,
+        }
+        self
+    }
+
+    /// Runs the queries that match `request`, even if they are not due.
+    async fn run_now(&mut self, request: &RunRequest) -> Result<(), String> {
+        let data = self.cores.view().current();
+        if !request.database.is_empty() && data.database(&request.database).is_none() {
+            return Err(format!("database not found: {}", request.database));
+        }
+        for database in &data.databases {
+            for query in &database.continuous_queries {
+                let is_meant = (request.database.is_empty() || request.database == database.name)
+                    && (request.name.is_empty() || request.name == query.name);
+                if is_meant && let Some(progress) = self.progress.get_mut(&(database.id, query.name.clone()))
+                {
+                    progress.last_run = None;
+                }
+            }
+        }
+        self.compute(request.time).await;
+        Ok(())
+    }
+
+    /// Runs a scheduled round.
+    async fn round(&mut self, now: i64) {
+        self.compute(now).await;
+        self.rounded_at = Some(now);
+    }
+
+    /// Performs steps 1 to 4 of a round.
+    async fn compute(&mut self, now: i64) {
+        let data = self.cores.view().current();
+        let before = self.progress.clone();
+        let jobs = self.jobs(&data, now);
+        if jobs.is_empty() && !self.is_watching {
+            return;
+        }
+        self.exchange_late(&data, &jobs).await;
+        for job in &jobs {
+            if job.is_due || self.progress[&job.key].goes_on {
+                self.work(job, now).await;
+            }
+        }
+        self.note(&before).await;
+    }
+
+    /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
+    /// failed.
+    fn jobs(&mut self, data: &Data, now: i64) -> Vec<Job> {
+        let mut jobs = Vec::new();
+        for database in &data.databases {
+            for info in &database.continuous_queries {
+                let key = (database.id, info.name.clone());
+                let is_new = !self.progress.contains_key(&key);
+                let progress = self.progress.entry(key.clone()).or_default();
+                let known =
+                    self.definitions.get(&key).filter(|(text, _)| *text == info.query && !is_fleeting(text));
+                let read = match known {
+                    Some((_, definition)) => Ok(definition.clone()),
+                    None => Definition::read(info, now),
+                };
+                let definition = match read {
+                    Ok(definition) => definition,
+                    Err(error) => {
+                        // Report the error once, not in every round.
+                        if progress.error != error {
+                            self.failed(&key, &database.name, error);
+                        }
+                        continue;
+                    }
+                };
+                if known.is_none() {
+                    self.definitions.insert(key.clone(), (info.query.clone(), definition.clone()));
+                }
+                let run = match self.rounded_at {
+                    Some(rounded_at) if is_new => Some(definition.first_run(rounded_at, now)),
+                    _ => definition.due(progress.last_run, now),
+                };
+                if let Some(run) = run {
+                    let range = catch_up(&definition, definition.range(run, now), &info.name);
+                    progress.due_again.add(range);
+                    progress.scheduled.add(range);
+                    progress.last_run = Some(definition.last_run(now));
+                }
+                jobs.push(Job { key, database: database.name.clone(), definition, is_due: run.is_some() });
+            }
+        }
+        let exists = |key: &Key| {
+            data.database_by_id(key.0)
+                .is_some_and(|database| database.continuous_queries.iter().any(|query| query.name == key.1))
+        };
+        self.progress.retain(|key, _| exists(key));
+        self.definitions.retain(|key, _| exists(key));
+        jobs
+    }
+
+    /// Installs new watches and collects late points (step 2).
+    async fn exchange_late(&mut self, data: &Data, jobs: &[Job]) {
+        let mut watches = Vec::new();
+        for job in jobs {
+            let Some(last_run) = self.progress[&job.key].last_run else { continue };
+            for source in job.definition.sources() {
+                watches.push(LateWatch {
+                    number: watch_number(&job.key),
+                    database: source.database,
+                    retention_policy: source.retention_policy,
+                    measurement: source.measurement,
+                    before: job.definition.settled_before(last_run),
+                    grain: job.definition.grain(),
+                });
+            }
+        }
+        self.is_watching = !watches.is_empty();
+        let mut marks = late_points::exchange_on_all_cores(&self.cores, &watches).await;
+        if let Some(nodes) = self.executor.nodes() {
+            let members: Vec<_> = data.nodes.iter().map(|node| node.id).collect();
+            marks.extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
+        }
+        for (key, progress) in &mut self.progress {
+            let number = watch_number(key);
+            let ranges = marks.iter().filter(|mark| mark.number == number).flat_map(|mark| &mark.ranges);
+            // Later windows are left to the schedule.
+            let before =
+                watches.iter().find(|watch| watch.number == number).map_or(i64::MAX, |watch| watch.before);
+            ranges
+                .for_each(|range| progress.due_again.add(TimeRange::new(range.start, range.end.min(before))));
+        }
+    }
+
+    /// Computes the pending windows of one query (step 3).
+    async fn work(&mut self, job: &Job, now: i64) {
+        let Some(progress) = self.progress.get_mut(&job.key) else { return };
+        // Marks have a fixed length, but windows may not, so widen them to whole windows.
+        let widened: Vec<_> =
+            progress.due_again.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
+        progress.due_again = Ranges::new(&widened);
+        progress.goes_on = false;
+        for _ in 0..STATEMENTS_MAX {
+            let Some(range) = self.next_range(job, now) else { break };
+            let part = job.definition.newest_part(range, WINDOWS_MAX);
+            match self.execute(job, part, now).await {
+                Ok(()) => {}
+                Err(error) => return self.failed(&job.key, &job.database, error),
+            }
+            if let Some(progress) = self.progress.get_mut(&job.key) {
+                progress.due_again.remove(part);
+                progress.scheduled.remove(part);
+                progress.error.clear();
+            }
+        }
+        if let Some(progress) = self.progress.get_mut(&job.key) {
+            progress.goes_on = !progress.due_again.is_empty();
+        }
+    }
+
+    /// Returns the newest range that is still to be computed. Expiry is checked before each statement,
+    /// because a late point may have waited long for its run.
+    fn next_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
+        let progress = self.progress.get_mut(&job.key)?;
+        // Retention follows the real clock, whatever time a request names.
+        let now = now.max(self.cores.runtime().wall_ns());
+        forget_expired(&mut progress.due_again, &job.definition, &self.cores.view().current(), now);
+        progress.scheduled.as_slice().iter().for_each(|range| progress.due_again.add(*range));
+        progress.due_again.as_slice().last().copied()
+    }
+
+    async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<(), String> {
+        let statement = job.definition.select_over(range, now)?;
+        let asked = Asked { database: job.database.clone(), ..Asked::default() };
+        let statement = asked.resolve(statement);
+        let started_ns = self.cores.runtime().monotonic_ns();
+        let mut answer = Collected::default();
+        self.executor.execute(&statement, &asked, &mut answer).await.map_err(|error| error.to_string())?;
+        let took_ns = self.cores.runtime().monotonic_ns() - started_ns;
+        let written = points_written(&answer);
+        let counters = self.cores.counters();
+        counters::add(&counters.continuous_queries_ok, 1);
+        counters::add(&counters.continuous_query_points, written);
+        if self.settings.log_enabled {
+            tracing::info!(
+                name = %job.key.1,
+                database = %job.database,
+                start = range.start,
+                end = range.end,
+                written,
+                took_ms = took_ns / 1_000_000,
+                "finished continuous query"
+            );
+        }
+        self.keep_statistics(job, range, written, took_ns).await;
+        Ok(())
+    }
+
+    /// Writes a `cq_query` point if `query-stats-enabled` is set.
+    async fn keep_statistics(&self, job: &Job, range: TimeRange, written: u64, took_ns: u64) {
+        let Some(database) = &self.settings.statistics_database else { return };
+        let now = self.cores.runtime().wall_ns();
+        let mut line = b"cq_query".to_vec();
+        tidemark_line_protocol::format::put_tag(&mut line, b"cq", job.key.1.as_bytes());
+        tidemark_line_protocol::format::put_tag(&mut line, b"db", job.database.as_bytes());
+        line.extend_from_slice(
+            format!(
+                " durationNs={took_ns}i,pointsWrittenOK={written}i,startTime={}i,endTime={}i {now}\n",
+                range.start, range.end
+            )
+            .as_bytes(),
+        );
+        let request = WriteRequest {
+            database,
+            retention_policy: "",
+            precision: Precision::Nanosecond,
+            consistency: Consistency::Any,
+            now,
+            unsigned: false,
+            validate_keys: false,
+        };
+        if let Err(error) = self.writer.write_lines(&request, &line).await {
+            tracing::warn!(%error, database, "failed to store continuous query statistics");
+        }
+    }
+
+    fn failed(&mut self, key: &Key, database: &str, error: String) {
+        tracing::warn!(name = %key.1, database, %error, "continuous query failed");
+        counters::add(&self.cores.counters().continuous_queries_failed, 1);
+        if let Some(progress) = self.progress.get_mut(key) {
+            progress.error = error;
+            let mut end = progress.error.len().min(ERROR_BYTES_MAX);
+            while !progress.error.is_char_boundary(end) {
+                end -= 1;
+            }
+            progress.error.truncate(end);
+        }
+    }
+
+    /// Persists the progress that has changed since `before` (step 4).
+    async fn note(&self, before: &BTreeMap<Key, Progress>) {
+        let changed = self.progress.iter().filter(|(key, progress)| before.get(*key) != Some(progress));
+        let runs: Vec<_> = changed
+            .map(|(key, progress)| ContinuousQueryRun {
+                database: key.0,
+                name: key.1.clone(),
+                last_run: progress.last_run.unwrap_or(NEVER),
+                due_again: progress.due_again.as_slice().to_vec(),
+                error: progress.error.clone(),
+            })
+            .collect();
+        if runs.is_empty() {
+            return;
+        }
+        if let Err(error) = self.cores.propose(Command::NoteContinuousQueryRuns { runs }).await {
+            tracing::warn!(%error, "failed to persist continuous query progress");
+        }
+    }
+}
+
+/// Returns the id of a query's watches. It is the same in every round and on every leader, so that a mark can
+/// be matched however late it arrives. A collision only causes needless recomputation.
+fn watch_number((database, name): &Key) -> u32 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
+}
+
+/// Removes from `ranges` every window whose source data may be incomplete because of retention.
+fn forget_expired(ranges: &mut Ranges, definition: &Definition, data: &Data, now: i64) {
+    for source in definition.sources() {
+        let Some(policy) = data.retention_policy(&source.database, &source.retention_policy) else {
+            continue;
+        };
+        let oldest = policy.oldest_kept(now);
+        if oldest > i64::MIN {
+            ranges.forget_before(definition.windows_reading(TimeRange::new(oldest - 1, oldest)).end);
+        }
+        // The policy may have been shorter when these were deleted.
+        for group in
+            policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > oldest)
+        {
+            ranges.remove(definition.windows_reading(group.range()));
+        }
+    }
+}
+
+/// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.
+fn is_fleeting(text: &str) -> bool {
+    text.contains("now()")
+}
+
+/// Limits `range` to the newest [`CATCH_UP_WINDOWS_MAX`] windows.
+fn catch_up(definition: &Definition, range: TimeRange, name: &str) -> TimeRange {
+    let kept = definition.newest_part(range, CATCH_UP_WINDOWS_MAX);
+    if kept != range {
+        tracing::warn!(
+            name,
+            from = range.start,
+            to = kept.start,
+            "continuous query missed too many windows; skipping the oldest"
+        );
+    }
+    kept
+}
+
+/// Extracts the number of written points from the result of a `SELECT INTO`.
+fn points_written(answer: &Collected) -> u64 {
+    let written =
+        answer.series.first().and_then(|series| series.values.get(1)).filter(|cells| !cells.is_empty());
+    match written.map(|cells| cells.get(0)) {
+        Some(Cell::Integer(points)) => points as u64,
+        _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_meta::ContinuousQueryInfo;
+    use tidemark_meta::apply::apply;
+
+    use super::super::precreate::tests::{HOUR, with_group};
+    use super::*;
+
+    #[test]
+    fn windows_of_a_deleted_shard_group_stay_expired_under_a_longer_policy() {
+        let (mut data, group) = with_group(0, 1_000 * HOUR);
+        apply(&mut data, &Command::DeleteShardGroup { id: group.id, now: group.end }).expect("applies");
+        let policy = &data.retention_policy("db", "").expect("a policy").name;
+        let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
+        let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
+        let definition =
+            Definition::read(&ContinuousQueryInfo { name: "cq".into(), query }, 0).expect("a query");
+        let mut ranges = Ranges::new(&[TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR)]);
+        forget_expired(&mut ranges, &definition, &data, group.end);
+        assert_eq!(ranges.as_slice(), [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]);
+    }
+}

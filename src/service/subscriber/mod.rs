@@ -1,0 +1,352 @@
+//! Forwards written points to subscriptions.
+//!
+//! Each core has one subscriber service for the writes that it receives. An ALL subscription has a queue per
+//! destination, so that a slow destination does not delay the others. An ANY subscription has one queue,
+//! which is sent round-robin with failover. Queues are bounded by request count and by bytes. Writes never
+//! wait for a subscriber; points that do not fit are dropped and counted. Transient send failures are retried
+//! a few times.
+
+mod destination;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidemark_influxql::redact_url;
+use tidemark_meta::{Data, SubscriptionMode};
+use tidemark_net::socket::Connector;
+use tidemark_runtime::Priority;
+
+use crate::cores::{Cores, TaggedStats};
+use crate::write::subscription_tap::{Lines, Tap};
+use crate::write::{Owners, Writer};
+use destination::{Destination, Link, Sent};
+
+/// Limit on the bytes in one queue on one core.
+const QUEUE_BYTES_MAX: u64 = 16 << 20;
+
+/// Passes over all destinations before a request body is dropped.
+const ROUNDS_MAX: u32 = 5;
+const RETRY: Duration = Duration::from_millis(200);
+
+/// The `[subscriber]` configuration.
+#[derive(Clone)]
+pub struct Settings {
+    pub timeout: Duration,
+    /// Concurrent sends per queue on this core.
+    pub concurrency: usize,
+    /// Capacity of each queue on this core, in request bodies.
+    pub queue: usize,
+    pub connector: Rc<dyn Connector>,
+    pub tls: Option<Arc<rustls::ClientConfig>>,
+}
+
+/// The identity of a queue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Subscription {
+    database: String,
+    retention_policy: String,
+    name: String,
+    mode: SubscriptionMode,
+    urls: Vec<String>,
+}
+
+/// Send statistics for one destination.
+#[derive(Default)]
+struct Counts {
+    points: Cell<u64>,
+    failures: Cell<u64>,
+}
+
+/// A subscription queue and its statistics.
+struct Queue {
+    subscription: Subscription,
+    tap: Tap,
+    counts: Vec<Rc<Counts>>,
+}
+
+pub struct Subscriber {
+    cores: Cores,
+    writer: Rc<Writer<Owners>>,
+    settings: Settings,
+    queues: RefCell<Vec<Queue>>,
+    create_failures: Cell<u64>,
+}
+
+impl Subscriber {
+    pub fn new(cores: Cores, writer: Rc<Writer<Owners>>, settings: Settings) -> Self {
+        Self { cores, writer, settings, queues: RefCell::default(), create_failures: Cell::new(0) }
+    }
+
+    /// Starts queues for new subscriptions and stops those of dropped ones.
+    pub fn follow(&self, data: &Data) {
+        let wanted = wanted(data);
+        let mut queues = self.queues.borrow_mut();
+        if queues.len() == wanted.len()
+            && queues.iter().zip(&wanted).all(|(queue, one)| queue.subscription == *one)
+        {
+            return;
+        }
+        let mut former = std::mem::take(&mut *queues);
+        for subscription in wanted {
+            let known = former.iter().position(|queue| queue.subscription == subscription);
+            let queue = match known {
+                Some(at) => Some(former.swap_remove(at)),
+                None => self.start(subscription),
+            };
+            queues.extend(queue);
+        }
+        self.writer.taps.replace(queues.iter().map(|queue| queue.tap.clone()).collect());
+    }
+
+    fn start(&self, subscription: Subscription) -> Option<Queue> {
+        let parsed: Result<Vec<_>, _> = subscription.urls.iter().map(|url| Destination::parse(url)).collect();
+        let destinations = match parsed {
+            Ok(destinations) if !destinations.is_empty() => destinations,
+            other => {
+                let error = other.err().unwrap_or_else(|| "no destination".to_owned());
+                tracing::warn!(name = subscription.name, error, "failed to start subscription");
+                self.create_failures.set(self.create_failures.get() + 1);
+                return None;
+            }
+        };
+        let (sender, receiver) = flume::bounded(self.settings.queue.max(1));
+        let tap = Tap {
+            database: subscription.database.clone(),
+            retention_policy: subscription.retention_policy.clone(),
+            sender,
+            bytes: Rc::default(),
+            bytes_max: QUEUE_BYTES_MAX,
+            points_lost: Rc::default(),
+        };
+        let counts: Vec<Rc<Counts>> = destinations.iter().map(|_| Rc::default()).collect();
+        let shared = Rc::new(Shared {
+            cores: self.cores.clone(),
+            settings: self.settings.clone(),
+            subscription: subscription.clone(),
+            destinations,
+            counts: counts.clone(),
+            bytes: Rc::clone(&tap.bytes),
+            next: Cell::new(0),
+            is_failing: Cell::new(false),
+        });
+        for _ in 0..self.settings.concurrency.max(1) {
+            let (shared, receiver) = (Rc::clone(&shared), receiver.clone());
+            self.cores.runtime().spawn(Priority::Background, async move { shared.send_all(receiver).await });
+        }
+        Some(Queue { subscription, tap, counts })
+    }
+
+    /// Returns statistics per destination, in InfluxDB's format.
+    pub fn statistics(&self) -> Vec<TaggedStats> {
+        let queues = self.queues.borrow();
+        let mut all = vec![TaggedStats {
+            name: "subscriber",
+            tags: Vec::new(),
+            values: vec![("createFailures", self.create_failures.get())],
+        }];
+        for queue in queues.iter() {
+            let subscription = &queue.subscription;
+            for (url, counts) in subscription.urls.iter().zip(&queue.counts) {
+                all.push(TaggedStats {
+                    name: "subscriber",
+                    tags: vec![
+                        ("database", subscription.database.clone()),
+                        ("destination", without_login(url)),
+                        ("mode", mode_name(subscription.mode).to_owned()),
+                        ("name", subscription.name.clone()),
+                        ("retention_policy", subscription.retention_policy.clone()),
+                    ],
+                    values: vec![
+                        ("pointsWritten", counts.points.get()),
+                        ("writeFailures", counts.failures.get()),
+                        ("pointsDropped", queue.tap.points_lost.get()),
+                    ],
+                });
+            }
+        }
+        all
+    }
+}
+
+/// Returns the queues that the metadata requires.
+fn wanted(data: &Data) -> Vec<Subscription> {
+    let mut all = Vec::new();
+    for database in &data.databases {
+        for policy in &database.retention_policies {
+            for info in &policy.subscriptions {
+                let one = |urls: &[String]| Subscription {
+                    database: database.name.clone(),
+                    retention_policy: policy.name.clone(),
+                    name: info.name.clone(),
+                    mode: info.mode,
+                    urls: urls.to_vec(),
+                };
+                match info.mode {
+                    SubscriptionMode::All => all.extend(info.destinations.chunks(1).map(one)),
+                    SubscriptionMode::Any => all.push(one(&info.destinations)),
+                }
+            }
+        }
+    }
+    all
+}
+
+fn mode_name(mode: SubscriptionMode) -> &'static str {
+    match mode {
+        SubscriptionMode::All => "ALL",
+        SubscriptionMode::Any => "ANY",
+    }
+}
+
+/// Removes the credentials from a URL, for display.
+fn without_login(url: &str) -> String {
+    let url = redact_url(url);
+    match url.split_once("://") {
+        Some((scheme, rest)) => {
+            let end = rest.find('/').unwrap_or(rest.len());
+            let at = rest[..end].rfind('@').map_or(0, |at| at + 1);
+            format!("{scheme}://{}", &rest[at..])
+        }
+        None => url,
+    }
+}
+
+/// State shared by the sender tasks of one queue.
+struct Shared {
+    cores: Cores,
+    settings: Settings,
+    subscription: Subscription,
+    destinations: Vec<Destination>,
+    counts: Vec<Rc<Counts>>,
+    bytes: Rc<Cell<u64>>,
+    /// The next destination in round-robin order.
+    next: Cell<usize>,
+    is_failing: Cell<bool>,
+}
+
+impl Shared {
+    async fn send_all(&self, queue: flume::Receiver<Lines>) {
+        let mut links: Vec<Option<Link>> = self.destinations.iter().map(|_| None).collect();
+        while let Ok(lines) = queue.recv_async().await {
+            self.send(&lines, &mut links).await;
+            self.bytes.set(self.bytes.get() - lines.bytes.len() as u64);
+        }
+    }
+
+    /// Sends to the next destination in round-robin order, and fails over to the others.
+    async fn send(&self, lines: &Lines, links: &mut [Option<Link>]) {
+        let first = self.next.get() % self.destinations.len();
+        self.next.set(first + 1);
+        let mut pause = RETRY;
+        for round in 0..ROUNDS_MAX {
+            if round > 0 {
+                self.cores.runtime().sleep(pause).await;
+                pause *= 2;
+            }
+            for turn in 0..self.destinations.len() {
+                let at = (first + turn) % self.destinations.len();
+                match self.try_send(at, lines, &mut links[at]).await {
+                    Sent::Done => {
+                        let counts = &self.counts[at];
+                        counts.points.set(counts.points.get() + lines.points);
+                        self.tell(None);
+                        return;
+                    }
+                    Sent::Failed(error) => {
+                        links[at] = None;
+                        self.failed(at, &error);
+                    }
+                    Sent::Refused(error) => {
+                        links[at] = None;
+                        self.failed(at, &error);
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn try_send(&self, at: usize, lines: &Lines, link: &mut Option<Link>) -> Sent {
+        let (runtime, destination) = (self.cores.runtime(), &self.destinations[at]);
+        let sending = async {
+            // The server may have closed an idle connection, so reconnect once without counting a failure.
+            if let Some(open) = link {
+                let sent = destination.send(
+                    open,
+                    &self.subscription.database,
+                    &self.subscription.retention_policy,
+                    &lines.bytes,
+                );
+                if let done @ (Sent::Done | Sent::Refused(_)) = sent.await {
+                    return done;
+                }
+                *link = None;
+            }
+            let open = match destination.connect(runtime, &*self.settings.connector, &self.settings.tls).await
+            {
+                Ok(open) => link.insert(open),
+                Err(error) => return Sent::Failed(error.to_string()),
+            };
+            destination
+                .send(open, &self.subscription.database, &self.subscription.retention_policy, &lines.bytes)
+                .await
+        };
+        let sent = runtime.timeout(self.settings.timeout, sending).await;
+        sent.unwrap_or_else(|| Sent::Failed("timeout".to_owned()))
+    }
+
+    fn failed(&self, at: usize, error: &str) {
+        let counts = &self.counts[at];
+        counts.failures.set(counts.failures.get() + 1);
+        self.tell(Some((at, error)));
+    }
+
+    /// Logs only transitions between failing and healthy.
+    fn tell(&self, failure: Option<(usize, &str)>) {
+        let was_failing = self.is_failing.replace(failure.is_some());
+        let name = &self.subscription.name;
+        match failure {
+            Some((at, error)) if !was_failing => {
+                let destination = without_login(&self.subscription.urls[at]);
+                tracing::warn!(name, destination, error, "failed to send points to subscriber");
+            }
+            None if was_failing => tracing::info!(name, "subscriber is accepting points again"),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_meta::Command;
+    use tidemark_meta::apply::apply;
+
+    use super::*;
+
+    #[test]
+    fn all_has_a_queue_for_each_destination_and_any_has_one() {
+        let mut data = Data::default();
+        let create = |name: &str, mode| Command::CreateSubscription {
+            database: "db".into(),
+            retention_policy: "autogen".into(),
+            name: name.into(),
+            mode,
+            destinations: vec!["http://a:1".into(), "udp://b:2".into()],
+        };
+        let database = Command::CreateDatabase { name: "db".into(), spec: None, autocreate: true };
+        for command in [database, create("one", SubscriptionMode::All), create("two", SubscriptionMode::Any)]
+        {
+            apply(&mut data, &command).expect("applies");
+        }
+        let counts: Vec<_> = wanted(&data).into_iter().map(|one| (one.name, one.urls.len())).collect();
+        assert_eq!(counts, [("one".to_owned(), 1), ("one".to_owned(), 1), ("two".to_owned(), 2)]);
+    }
+
+    #[test]
+    fn passwords_in_urls_are_not_shown() {
+        assert_eq!(without_login("http://me:secret@h:1/x@y"), "http://h:1/x@y");
+        assert_eq!(without_login("udp://h:1"), "udp://h:1");
+    }
+}

@@ -1,0 +1,181 @@
+//! The `tidemark` command-line client. It has the flags, commands and output of InfluxDB's `influx`, plus
+//! features from `psql`, `pgcli` and `clickhouse-client`.
+//!
+//! [`run`] parses the flags, connects a [`session`], and starts an import, an export, a script or the prompt.
+//! Input goes to [`commands`] (`influx` commands), [`backslash`] (`psql`-style commands) or [`query`]
+//! (InfluxQL). Results pass through [`format`] to [`output`]. The shell uses blocking I/O and does not depend
+//! on server internals.
+
+// These macros panic on a closed pipe; see `tidemark_cli::print`.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+mod backslash;
+mod catalog;
+mod chart;
+mod commands;
+mod completion;
+pub mod connection;
+mod editor;
+pub mod export;
+pub mod export_file;
+mod flags;
+mod format;
+mod highlight;
+mod history;
+mod import;
+pub mod interrupt;
+mod names;
+mod output;
+mod output_file;
+mod progress;
+mod query;
+pub mod response;
+mod script;
+mod session;
+pub mod socket;
+mod statement;
+mod text;
+mod watch;
+mod words;
+
+use std::io::{self, IsTerminal, Read};
+use std::process::ExitCode;
+
+use tidemark_cli::errln;
+
+use editor::{Editor, Typed};
+use flags::{Flags, Refusal, USAGE};
+use session::{Session, Stop};
+
+/// Runs the shell. `arguments` excludes the program name.
+pub fn run(arguments: &[String]) -> ExitCode {
+    let flags = match Flags::parse(arguments) {
+        Ok(flags) => flags,
+        Err(Refusal::Help) => {
+            print(USAGE);
+            return ExitCode::SUCCESS;
+        }
+        Err(Refusal::Flag(text)) => {
+            errln!("{text}");
+            print(USAGE);
+            return ExitCode::from(2);
+        }
+        Err(Refusal::Arguments(text)) => {
+            errln!("unknown arguments: {text}");
+            print(USAGE);
+            return ExitCode::FAILURE;
+        }
+    };
+    if flags.version {
+        print(&format!("{}\n", version()));
+        return ExitCode::SUCCESS;
+    }
+    match with_flags(flags) {
+        Ok(()) | Err(Stop::Quit) => ExitCode::SUCCESS,
+        Err(Stop::Output(error)) if output::is_closed_pipe(&error) => ExitCode::SUCCESS,
+        Err(Stop::Output(error)) => {
+            errln!("{error}");
+            ExitCode::FAILURE
+        }
+        Err(Stop::Statement(error)) => {
+            errln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns the output of `-version`. Scripts expect the InfluxDB version as the fourth word.
+fn version() -> String {
+    format!(
+        "InfluxDB shell version: {} (Tidemark {})",
+        tidemark_influxql::INFLUXDB_VERSION,
+        env!("CARGO_PKG_VERSION")
+    )
+}
+
+fn print(text: &str) {
+    use io::Write;
+    // Ignore errors such as a closed pipe.
+    let _ = io::stdout().write_all(text.as_bytes());
+}
+
+fn with_flags(mut flags: Flags) -> session::Result {
+    let fail = |text: String| Err(Stop::Statement(text));
+    let has_terminal = io::stdin().is_terminal();
+    if flags.password_prompt && !has_terminal {
+        return fail("unable to prompt for a password with no TTY".to_owned());
+    }
+    let from_environment = |name| std::env::var(name).unwrap_or_default();
+    if flags.username.is_empty() {
+        flags.username = from_environment("INFLUX_USERNAME");
+    }
+    if flags.password_prompt {
+        match editor::ask_secret("password: ")? {
+            Some(password) => flags.password = password,
+            None => return fail("Unable to parse password".to_owned()),
+        }
+    } else if flags.password.is_empty() {
+        flags.password = from_environment("INFLUX_PASSWORD");
+    }
+    let is_interactive = has_terminal && flags.execute.is_empty() && !flags.import && !flags.export;
+    let mut session = match Session::start(&flags, is_interactive) {
+        Ok(session) => session,
+        Err(error) => return fail(error),
+    };
+    if !flags.precision.is_empty() {
+        commands::set_precision(&mut session, &flags.precision.to_lowercase())?;
+    }
+    match format::Format::from_name(&flags.format.to_lowercase()) {
+        Some(format) => session.settings.format = format,
+        None if flags.format.is_empty() => {}
+        None => return fail(format!("Unknown output format {:?}.", flags.format)),
+    }
+    if !flags.execute.is_empty() {
+        return script::run_lines(&mut session, &flags.execute);
+    }
+    if flags.import {
+        return import::run(&session, &flags).or_else(|error| fail(format!("ERROR: {error}")));
+    }
+    if flags.export {
+        return export::run(&session, &flags).or_else(|error| fail(format!("ERROR: {error}")));
+    }
+    if !has_terminal {
+        let mut bytes = Vec::new();
+        io::stdin().read_to_end(&mut bytes)?;
+        return match text::read(bytes) {
+            Ok(text) => script::run(&mut session, &text),
+            Err(error) => fail(error),
+        };
+    }
+    interact(&mut session)
+}
+
+fn interact(session: &mut Session) -> session::Result {
+    let url = session.connection.target().address.url();
+    match &session.server_version {
+        Some(version) => session.say(&format!("Connected to {url} version {version}"))?,
+        None => {
+            session.say(&format!("WARN: Connected to {url}, but found no server version."))?;
+            session.say("Are you sure a server is listening at the given address?")?;
+        }
+    }
+    session.say(&version())?;
+    session.say("Type \\? for help.")?;
+    session.interrupt.listen()?;
+    let mut editor = Editor::new(session.catalog.clone(), history::path().as_deref());
+    loop {
+        let line = match editor.read(&session.prompt())? {
+            Typed::Line(line) => line,
+            Typed::Dropped => continue,
+            Typed::End => return Ok(()),
+        };
+        session.history = editor.history();
+        for part in statement::script_parts(&line, words::is_word) {
+            match commands::run(session, &part) {
+                // The error has already been printed.
+                Ok(()) | Err(Stop::Statement(_)) => {}
+                stop => return stop,
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Finds the measurements that a delete leaves without series in a shard group, so that their field types can
+//! be freed.
+//!
+//! A delete of whole measurements frees their types itself ([`DeleteTarget::frees_types_in`]). After any
+//! other delete, every shard of the group must be checked, and the shards may be on several nodes. The
+//! coordinator therefore lists the affected measurements before the delete, and checks afterwards which of
+//! them are gone.
+//!
+//! A write that arrives in between can leave values without a registered type. That is safe, because the
+//! engine stores several types of a field.
+
+use std::collections::BTreeSet;
+
+use tidemark_engine::model::{RetentionPolicyId, TagFilter, TimeRange};
+use tidemark_engine::scan::request::{CatalogKind, CatalogReply, CatalogRequest};
+use tidemark_meta::{Data, DeleteTarget};
+use tidemark_query::DataSource;
+use tidemark_query::error::Result;
+use tidemark_query::source::Place;
+
+/// Memory for the measurement names of one group on one core: about half a million names.
+const NAMES_BYTES_MAX: u64 = 64 << 20;
+
+/// A shard group in which a delete may remove the last series of some measurements.
+pub struct Affected {
+    policy: RetentionPolicyId,
+    place: Place,
+    time: TimeRange,
+    measurements: Vec<Vec<u8>>,
+}
+
+/// Lists the groups and measurements to check after the delete. Call it before the delete.
+pub async fn affected(source: &impl DataSource, data: &Data, target: &DeleteTarget) -> Result<Vec<Affected>> {
+    let Some(database) = data.database_by_id(target.database) else { return Ok(Vec::new()) };
+    let mut affected = Vec::new();
+    for (policy, group) in target.groups(data).filter(|(_, group)| !target.frees_types_in(group)) {
+        let place = Place { database: database.name.clone(), retention_policy: policy.name.clone() };
+        let (time, named) = (group.range(), target.measurements.clone());
+        let found = with_series(source, &place, time, named, target.series.clone()).await?;
+        if !found.is_empty() {
+            affected.push(Affected {
+                policy: policy.id,
+                place,
+                time,
+                measurements: found.into_iter().collect(),
+            });
+        }
+    }
+    Ok(affected)
+}
+
+/// Returns the deletes that free the types of the affected measurements that have no series left.
+pub async fn types_to_free(
+    source: &impl DataSource,
+    target: &DeleteTarget,
+    affected: Vec<Affected>,
+) -> Result<Vec<DeleteTarget>> {
+    let mut deletes: Vec<DeleteTarget> = Vec::new();
+    for Affected { policy, place, time, mut measurements } in affected {
+        let left = with_series(source, &place, time, Some(measurements.clone()), None).await?;
+        measurements.retain(|name| !left.contains(name));
+        if measurements.is_empty() {
+            continue;
+        }
+        let next = DeleteTarget {
+            database: target.database,
+            retention_policy: Some(policy),
+            measurements: Some(measurements),
+            series: DeleteTarget::NO_SERIES,
+            time,
+            whole_measurements: true,
+        };
+        // Each delete costs two metadata commands, so adjacent groups share one.
+        let continues = |last: &&mut DeleteTarget| {
+            (last.retention_policy, &last.measurements, last.time.end)
+                == (Some(policy), &next.measurements, time.start)
+        };
+        match deletes.last_mut().filter(continues) {
+            Some(last) => last.time.end = time.end,
+            None => deletes.push(next),
+        }
+    }
+    Ok(deletes)
+}
+
+/// Returns the subset of `measurements` (`None` means all) with a matching series in the groups within
+/// `time`.
+async fn with_series(
+    source: &impl DataSource,
+    place: &Place,
+    time: TimeRange,
+    measurements: Option<Vec<Vec<u8>>>,
+    series: Option<TagFilter>,
+) -> Result<BTreeSet<Vec<u8>>> {
+    let (what, budget_bytes) = (CatalogKind::Measurements, NAMES_BYTES_MAX);
+    let request =
+        CatalogRequest { shards: Vec::new(), measurements, time, series, what, limit: 0, budget_bytes };
+    let mut found = BTreeSet::new();
+    for reply in source.catalog(place, &request).await? {
+        if let CatalogReply::Measurements(names) = reply {
+            found.extend(names);
+        }
+    }
+    Ok(found)
+}

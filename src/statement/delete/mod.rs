@@ -1,0 +1,179 @@
+//! DELETE, DROP SERIES, DROP MEASUREMENT.
+//!
+//! This module resolves the target of a statement, and [`deletes`](coordinator) applies it.
+
+pub mod coordinator;
+pub mod emptied;
+
+use tidemark_engine::model::TimeRange;
+use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};
+use tidemark_meta::{DatabaseInfo, DeleteTarget};
+use tidemark_query::DataSource;
+use tidemark_query::error::QueryError;
+use tidemark_query::show::Request;
+use tidemark_query::show::schema::{self, Condition, Names};
+use tidemark_query::tag_filter::{names, tag_filter};
+
+use super::{Environment, Result};
+
+pub async fn delete(
+    statement: &DeleteStatement,
+    request: &Request<'_>,
+    source: &impl DataSource,
+    environment: &impl Environment,
+) -> Result<()> {
+    remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
+}
+
+pub async fn drop_series(
+    statement: &DropSeriesStatement,
+    request: &Request<'_>,
+    source: &impl DataSource,
+    environment: &impl Environment,
+) -> Result<()> {
+    if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
+        return Err(QueryError::statement("DROP SERIES doesn't support time in WHERE clause"));
+    }
+    remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
+}
+
+pub async fn drop_measurement(
+    name: &str,
+    request: &Request<'_>,
+    environment: &impl Environment,
+) -> Result<()> {
+    let meta = environment.meta();
+    let Some(database) = meta.database(request.database) else {
+        return Err(QueryError::statement(format!("database not found: {}", request.database)));
+    };
+    let target = DeleteTarget {
+        database: database.id,
+        retention_policy: None,
+        measurements: Some(vec![name.as_bytes().to_vec()]),
+        series: None,
+        time: TimeRange::ALL,
+        whole_measurements: true,
+    };
+    environment.delete(target).await
+}
+
+/// Deletes in every retention policy of the request's database.
+async fn remove(
+    sources: &[Source],
+    condition: Option<&Expr>,
+    request: &Request<'_>,
+    source: &impl DataSource,
+    environment: &impl Environment,
+) -> Result<()> {
+    let meta = environment.meta();
+    let Some(database) = meta.database(request.database) else {
+        return Err(QueryError::statement(format!("database not found: {}", request.database)));
+    };
+    let condition = Condition::for_delete(condition, request)?;
+    let measurements = measurements(sources, database, source, request).await?;
+    if measurements.as_ref().is_some_and(Vec::is_empty) || condition.time().is_empty() {
+        return Ok(());
+    }
+    let series = match &condition.expr {
+        None => None,
+        Some(expr) => {
+            refuse_fields(expr, measurements.as_deref(), database, source, request).await?;
+            refuse_values(expr)?;
+            Some(tag_filter(expr, &|_| false)?)
+        }
+    };
+    let target = DeleteTarget {
+        database: database.id,
+        retention_policy: None,
+        measurements,
+        series,
+        time: condition.time(),
+        whole_measurements: false,
+    };
+    environment.delete(target).await
+}
+
+/// Returns the measurements in `sources`, or `None` for all. Regexes are expanded now, so that the delete
+/// covers only existing measurements.
+async fn measurements(
+    sources: &[Source],
+    database: &DatabaseInfo,
+    source: &impl DataSource,
+    request: &Request<'_>,
+) -> Result<Option<Vec<Vec<u8>>>> {
+    if sources.is_empty() {
+        return Ok(None);
+    }
+    let mut found = Vec::new();
+    let mut has_pattern = false;
+    for named in sources {
+        match named {
+            Source::Measurement(measurement) => match &measurement.name {
+                MeasurementName::Name(name) => found.push(name.as_bytes().to_vec()),
+                _ => has_pattern = true,
+            },
+            Source::Subquery(_) => return Err(QueryError::statement("invalid measurement")),
+        }
+    }
+    if has_pattern {
+        let names = Names::new(sources)?;
+        for place in source.places(&database.name)? {
+            found.extend(schema::measurements(source, &place, &names, request).await?);
+        }
+    }
+    found.sort_unstable();
+    found.dedup();
+    Ok(Some(found))
+}
+
+/// Rejects conditions on fields, which would require reading every row. The error names a shard, as
+/// InfluxDB's does.
+async fn refuse_fields(
+    expr: &Expr,
+    measurements: Option<&[Vec<u8>]>,
+    database: &DatabaseInfo,
+    source: &impl DataSource,
+    request: &Request<'_>,
+) -> Result<()> {
+    let compared = names(expr);
+    for place in source.places(&database.name)? {
+        for schema in schema::schema(source, &place, &Names::all(), TimeRange::ALL, request).await? {
+            if measurements
+                .is_some_and(|measurements| measurements.binary_search(&schema.measurement).is_err())
+            {
+                continue;
+            }
+            let is_field = |name: &&str| {
+                schema.fields.iter().any(|(field, _)| field == name.as_bytes())
+                    && !schema.tag_keys.iter().any(|tag| tag == name.as_bytes())
+            };
+            if compared.iter().any(is_field) {
+                let policies = database.retention_policies.iter();
+                let groups = policies.flat_map(|policy| policy.live_groups());
+                let shard = groups.flat_map(|group| &group.shards).map(|shard| shard.id.0).min().unwrap_or(0);
+                return Err(QueryError::statement(format!(
+                    "shard {shard}: fields not supported in WHERE clause during deletion"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Rejects comparisons with values that no tag can have, which could otherwise delete everything.
+fn refuse_values(expr: &Expr) -> Result<()> {
+    let mut comparable = true;
+    expr.walk(&mut |expr| {
+        if let Expr::Binary(binary) = expr
+            && !matches!(binary.op, BinaryOp::And | BinaryOp::Or)
+        {
+            let sides = [binary.left.unparenthesized(), binary.right.unparenthesized()];
+            comparable &= sides.iter().any(|side| matches!(side, Expr::String(_) | Expr::Regex(_)));
+        }
+    });
+    if comparable {
+        Ok(())
+    } else {
+        Err(QueryError::statement("fields not supported in WHERE clause during deletion"))
+    }
+}

@@ -1,0 +1,57 @@
+//! Checks the names of a resolved SELECT against the cluster metadata.
+
+use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
+use tidemark_meta::Data;
+use tidemark_query::error::QueryError;
+
+use super::Result;
+
+/// Checks that the database of every source and target exists, and has a default retention policy if needed.
+pub fn check(select: &SelectStatement, meta: &Data) -> Result<()> {
+    for source in &select.sources {
+        match source {
+            Source::Measurement(measurement) => _ = location(measurement, meta)?,
+            // The parser bounds the nesting.
+            Source::Subquery(inner) => check(inner, meta)?,
+        }
+    }
+    select.target.iter().try_for_each(|target| location(&target.measurement, meta).map(|_| ()))
+}
+
+/// Sets an explicit retention policy on every source and target, and checks that it exists. A continuous
+/// query with a missing policy would fail on every run, and only the log would show it.
+pub fn pin_policies(select: &mut SelectStatement, meta: &Data) -> Result<()> {
+    for source in &mut select.sources {
+        match source {
+            Source::Measurement(measurement) => pin_policy(measurement, meta)?,
+            Source::Subquery(inner) => pin_policies(inner, meta)?,
+        }
+    }
+    select.target.iter_mut().try_for_each(|target| pin_policy(&mut target.measurement, meta))
+}
+
+fn pin_policy(measurement: &mut Measurement, meta: &Data) -> Result<()> {
+    let (database, policy) = location(measurement, meta)?;
+    if meta.retention_policy(database, policy).is_none() {
+        return Err(QueryError::statement(format!("retention policy not found: {database}.{policy}")));
+    }
+    measurement.retention_policy = Some(policy.to_owned());
+    Ok(())
+}
+
+/// Returns the database and the retention policy of a measurement. The policy may not exist.
+fn location<'a>(measurement: &'a Measurement, meta: &'a Data) -> Result<(&'a str, &'a str)> {
+    if measurement.name == MeasurementName::Name(String::new()) {
+        return Err(QueryError::statement("invalid measurement"));
+    }
+    let Some(database) = &measurement.database else {
+        return Err(QueryError::database_required());
+    };
+    let Some(info) = meta.database(database) else {
+        return Err(QueryError::statement(format!("database not found: {database}")));
+    };
+    match measurement.retention_policy.as_ref().unwrap_or(&info.default_retention_policy).as_str() {
+        "" => Err(QueryError::statement(format!("default retention policy not set for: {database}"))),
+        policy => Ok((database, policy)),
+    }
+}

@@ -1,0 +1,367 @@
+//! `tidemarkd restore`: restores a backup into a stopped or running server. If the target shard group has the
+//! same time range and shard count, files are uploaded unchanged. Otherwise the rows are repartitioned.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use futures_lite::future::block_on;
+use tidemark_cli::{errln, out, outln};
+use tidemark_config::Effective;
+use tidemark_engine::compact::offline::whole_file;
+use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::model::{Column, TimeRange, series_key};
+use tidemark_engine::tsm::{BlockCache, BlockRows, FieldId, TsmReader, Wanted};
+use tidemark_meta::{Command, Data, DatabaseInfo, RetentionPolicyInfo, RetentionPolicySpec, ShardGroupInfo};
+
+use super::create::{MANIFEST, catalogue_of, has_all, shard_folder};
+use crate::common::admin_client::Target;
+use crate::common::args::{Flags, Login};
+use crate::common::offline_server::OwnServer;
+use crate::common::shard_groups::{Wanted as WantedSpan, cover};
+use crate::common::shard_writer::Slices;
+use crate::common::work_dir::Work;
+use crate::tsm1::wal::picked;
+use crate::{Result, named};
+
+const HELP: &str = "\
+Brings a backup into a server. What the server has stays; of equal points its own hold. What the backup lacks is named, and the exit
+code is 1.
+
+Usage: tidemarkd restore [flags] FOLDER
+
+    -config <path>
+            The configuration of a stopped server; found as by run.
+    -host <host:port>
+            The HTTP address of one that runs, instead, or of any node of a cluster.
+    -username <name>, -password <password>, -unsafeSsl
+            As for backup.
+    -database <name>, -db <name>; -newdb <name>
+            One database alone; the name it gets.
+    -retention <name>, -rp <name>; -newrp <name>
+            One retention policy of it; the name it gets.
+";
+
+pub fn restore(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
+    match run(arguments, found_config) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            errln!("restore: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// The database and retention policy to restore (empty for all), and their new names (empty to keep them).
+struct Names {
+    database: String,
+    new_database: String,
+    policy: String,
+    new_policy: String,
+}
+
+impl Names {
+    fn of(flags: &Flags) -> Result<Self> {
+        let names = Self {
+            database: flags.either("database", "db"),
+            new_database: flags.text("newdb"),
+            policy: flags.either("retention", "rp"),
+            new_policy: flags.text("newrp"),
+        };
+        let lacks = |new: &str, old: &str| !new.is_empty() && old.is_empty();
+        if lacks(&names.new_database, &names.database) || lacks(&names.new_policy, &names.policy) {
+            return Err("-newdb requires -database, and -newrp requires -retention".to_owned());
+        }
+        Ok(names)
+    }
+
+    fn database<'a>(&'a self, database: &'a DatabaseInfo) -> &'a str {
+        if self.new_database.is_empty() { &database.name } else { &self.new_database }
+    }
+
+    fn policy<'a>(&'a self, policy: &'a RetentionPolicyInfo) -> &'a str {
+        if self.new_policy.is_empty() { &policy.name } else { &self.new_policy }
+    }
+
+    /// Returns whether all databases are restored, under their original names.
+    fn are_all(&self) -> bool {
+        self.database.is_empty()
+    }
+}
+
+/// Runs the restore and returns whether the backup was complete.
+fn run(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<bool> {
+    let own = ["config", "database", "db", "newdb", "retention", "rp", "newrp"];
+    let Some(flags) = Flags::read(arguments, &[&own[..], &Login::VALUES].concat(), &Login::SWITCHES)? else {
+        out!("{HELP}");
+        return Ok(true);
+    };
+    let [folder] = flags.places.as_slice() else {
+        return Err("expected exactly one backup directory".to_owned());
+    };
+    let names = Names::of(&flags)?;
+    let mut source = catalogue_of(folder)?;
+    source.databases.retain(|database| names.are_all() || database.name == names.database);
+    if source.databases.is_empty() {
+        return Err(format!("the backup has no database {:?}", names.database));
+    }
+    for database in source.databases.iter_mut().filter(|_| !names.policy.is_empty()) {
+        Arc::make_mut(database).retention_policies.retain(|policy| policy.name == names.policy);
+    }
+    if source.databases.iter().all(|database| database.retention_policies.is_empty()) {
+        return Err(format!("the backup has no retention policy {:?}", names.policy));
+    }
+    let is_whole = has_all(folder, &source);
+    let login = Login::of(&flags);
+    let config_path = flags.path("config").or_else(found_config);
+    let (server, connection, work) = match login.host.is_empty() {
+        false => (None, login.connection("")?, Work::open(Path::new("tidemark-restore"))?),
+        true => {
+            let config = Effective::load(config_path.as_deref(), |name| std::env::var(name).ok());
+            let config =
+                config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+            let work = Work::open(&config.data.dir.join("restore"))?;
+            let (server, connection) = OwnServer::start(config_path.as_deref(), &config, work.path())?;
+            (Some(server), connection, work)
+        }
+    };
+    let restore = Restore { source: &source, folder, names, target: Target { connection }, work: &work };
+    restore.catalogue()?;
+    restore.values()?;
+    restore.what_acts_by_itself()?;
+    if let Some(server) = server {
+        server.stop()?;
+    }
+    work.remove()?;
+    Ok(is_whole)
+}
+
+struct Restore<'a> {
+    source: &'a Data,
+    folder: &'a Path,
+    names: Names,
+    target: Target,
+    work: &'a Work,
+}
+
+impl Restore<'_> {
+    fn policies(&self) -> impl Iterator<Item = (&DatabaseInfo, &RetentionPolicyInfo)> {
+        self.source.databases.iter().flat_map(|database| {
+            database.retention_policies.iter().map(move |policy| (&**database, &**policy))
+        })
+    }
+
+    /// Creates the databases, retention policies and users that do not exist yet.
+    fn catalogue(&self) -> Result<()> {
+        let known = self.target.catalogue()?;
+        for database in &self.source.databases {
+            let name = self.names.database(database).to_owned();
+            if known.database(&name).is_none() {
+                self.target.propose(&Command::CreateDatabase { name, spec: None, autocreate: false })?;
+            }
+        }
+        for (database, policy) in self.policies() {
+            let (in_database, name) = (self.names.database(database), self.names.policy(policy));
+            let of_database = known.database(in_database);
+            if of_database.is_some_and(|known| known.retention_policy(name).is_some()) {
+                continue;
+            }
+            let spec = RetentionPolicySpec {
+                name: name.to_owned(),
+                duration: Some(policy.duration),
+                replica_n: None,
+                shard_group_duration: Some(policy.shard_group_duration),
+            };
+            let make_default = of_database.is_none() && database.default_retention_policy == policy.name;
+            let database = in_database.to_owned();
+            self.target.propose(&Command::CreateRetentionPolicy { database, spec, make_default })?;
+        }
+        for user in self.source.users.iter().filter(|_| self.names.are_all()) {
+            if known.user(&user.name).is_some() {
+                continue;
+            }
+            let (name, hash) = (user.name.clone(), user.hash.clone());
+            self.target.propose(&Command::CreateUser { name, hash, admin: user.admin })?;
+            for (database, privilege) in &user.privileges {
+                let (user, database, privilege) = (user.name.clone(), database.clone(), *privilege);
+                self.target.propose(&Command::SetPrivilege { user, database, privilege })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn values(&self) -> Result<()> {
+        let wanted = |(database, policy): (&DatabaseInfo, &RetentionPolicyInfo)| {
+            let (database, policy_name) = (self.names.database(database), self.names.policy(policy));
+            policy
+                .live_groups()
+                .map(|group| WantedSpan {
+                    database: database.to_owned(),
+                    policy: policy_name.to_owned(),
+                    time: group.range(),
+                })
+                .collect::<Vec<_>>()
+        };
+        let spans: Vec<WantedSpan> = self.policies().flat_map(wanted).collect();
+        let data = cover(&self.target, &spans)?;
+        for (database, policy) in self.policies() {
+            let (in_database, in_policy) = (self.names.database(database), self.names.policy(policy));
+            let there = data.retention_policy(in_database, in_policy);
+            let there = there
+                .ok_or_else(|| format!("retention policy {in_database}.{in_policy} no longer exists"))?;
+            for group in policy.live_groups() {
+                for to in there.groups_in(group.range()) {
+                    self.group(group, to)?;
+                }
+                outln!("{in_database}.{in_policy}: restored shard group {}", group.id);
+            }
+        }
+        Ok(())
+    }
+
+    fn group(&self, from: &ShardGroupInfo, to: &Arc<ShardGroupInfo>) -> Result<()> {
+        let disk = PlainDisk::new(self.folder);
+        // With the same time range and hash partitioning, files can be uploaded unchanged.
+        let is_alike = from.range() == to.range() && from.shards.len() == to.shards.len();
+        for (at, shard) in from.shards.iter().enumerate() {
+            let own = shard_folder(from, shard);
+            if !self.folder.join(&own).join(MANIFEST).is_file() {
+                // `check_complete` has already reported this shard.
+                continue;
+            }
+            // Use an absolute path so that the merged file is written outside the backup.
+            let made = std::path::absolute(self.work.path().join(format!("whole-{}.tsm", shard.id)));
+            let made = made.map_err(named(self.work.path()))?.to_string_lossy().into_owned();
+            let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
+            let Some(file) = file else { continue };
+            let sent = match is_alike {
+                true => self.send(to, at, &self.folder.join(&file)),
+                false => self.deal(&disk, &file, to, &format!("{}-{}", shard.id, to.id)),
+            };
+            if file == made {
+                fs::remove_file(&made).map_err(named(Path::new(&made)))?;
+            }
+            sent?;
+        }
+        Ok(())
+    }
+
+    fn send(&self, to: &ShardGroupInfo, shard: usize, path: &Path) -> Result<()> {
+        let name = series_key::hash(path.as_os_str().as_encoded_bytes());
+        self.target.send(to, &to.shards[shard], name, path)
+    }
+
+    /// Repartitions a file's rows across the shards of `to` and uploads them.
+    fn deal(&self, disk: &PlainDisk, file: &str, to: &ShardGroupInfo, name: &str) -> Result<()> {
+        let mut slices = Slices::new(PlainDisk::new(self.work.path()), name, to.shards.len());
+        block_on(deal_rows(disk, file, to.range(), &mut slices))?;
+        for made in block_on(slices.finish())? {
+            let path = self.work.path().join(&made.name);
+            self.send(to, made.shard, &path)?;
+            fs::remove_file(&path).map_err(named(&path))?;
+        }
+        Ok(())
+    }
+
+    /// Creates continuous queries and subscriptions. Does nothing unless all databases are restored.
+    fn what_acts_by_itself(&self) -> Result<()> {
+        if !self.names.are_all() {
+            return Ok(());
+        }
+        let known = self.target.catalogue()?;
+        for database in &self.source.databases {
+            let Some(there) = known.database(&database.name) else { continue };
+            let is_new = |name: &str| !there.continuous_queries.iter().any(|known| known.name == name);
+            for query in database.continuous_queries.iter().filter(|query| is_new(&query.name)) {
+                self.target.execute(&query.query)?;
+            }
+            // An existing query keeps its progress. Otherwise it would overwrite its results for old windows.
+            let runs: Vec<_> = self
+                .source
+                .continuous_query_runs
+                .iter()
+                .filter(|run| run.database == database.id && is_new(&run.name))
+                .map(|run| tidemark_meta::ContinuousQueryRun { database: there.id, ..run.clone() })
+                .collect();
+            if !runs.is_empty() {
+                self.target.propose(&Command::NoteContinuousQueryRuns { runs })?;
+            }
+            for policy in &database.retention_policies {
+                let of_policy = there.retention_policy(&policy.name);
+                for subscription in &policy.subscriptions {
+                    let is_there = of_policy.is_some_and(|known| {
+                        known.subscriptions.iter().any(|known| known.name == subscription.name)
+                    });
+                    if !is_there {
+                        self.target.propose(&Command::CreateSubscription {
+                            database: database.name.clone(),
+                            retention_policy: policy.name.clone(),
+                            name: subscription.name.clone(),
+                            mode: subscription.mode,
+                            destinations: subscription.destinations.clone(),
+                        })?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn deal_rows(disk: &PlainDisk, file: &str, time: TimeRange, slices: &mut Slices) -> Result<()> {
+    let told = |error: tidemark_engine::Error| error.to_string();
+    let reader = TsmReader::open(disk, file, BlockCache::new(0)).await.map_err(told)?;
+    let schema = reader.schema().await.map_err(told)?;
+    let fields: HashMap<FieldId, (&[u8], _)> = schema
+        .fields
+        .iter()
+        .enumerate()
+        .map(|(at, field)| (FieldId(at as u32), (field.name.as_slice(), field.field_type)))
+        .collect();
+    let (mut cursor, mut series) = (reader.walk(), Default::default());
+    while cursor.next_into(&mut series).await.map_err(told)? {
+        let mut is_begun = false;
+        let mut blocks = series.blocks.as_slice();
+        while !blocks.is_empty() {
+            let run = reader.read_blocks(blocks, Wanted::All).await.map_err(told)?;
+            blocks = &blocks[run.len()..];
+            for rows in run.into_iter().map(|rows| within(rows, time)) {
+                if rows.times.is_empty() {
+                    continue;
+                }
+                if !std::mem::replace(&mut is_begun, true) {
+                    slices.begin(&series.key, series_key::hash(&series.key)).await?;
+                }
+                let columns: Vec<_> = rows
+                    .columns
+                    .iter()
+                    .map(|(field, column)| (fields[field].0, fields[field].1, column))
+                    .collect();
+                slices.write(&rows.times, &columns).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn within(rows: BlockRows, time: TimeRange) -> BlockRows {
+    let kept: Vec<usize> = (0..rows.times.len()).filter(|&at| time.contains(rows.times[at])).collect();
+    if kept.len() == rows.times.len() {
+        return rows;
+    }
+    let pick = |(field, column): (FieldId, Column)| {
+        let present = column.present.map(|bits| {
+            let mut some = tidemark_engine::model::Bitmap::default();
+            kept.iter().for_each(|&at| some.push(bits.get(at)));
+            some
+        });
+        (field, Column { data: picked(&column.data, &kept), present })
+    };
+    BlockRows {
+        times: kept.iter().map(|&at| rows.times[at]).collect(),
+        columns: rows.columns.into_iter().map(pick).collect(),
+    }
+}

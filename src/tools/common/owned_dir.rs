@@ -1,0 +1,196 @@
+//! Directories in which a tool may replace and delete files: work directories and backups.
+//!
+//! Invariants:
+//! - A directory is used only if it has the tool's marker file. It gets the marker only if it is new, empty,
+//!   or accepted by [`Layout::can_adopt`].
+//! - Only entries that the [`Layout`] names are deleted, one at a time. A directory is deleted only when it
+//!   is empty, so files that a user adds later survive.
+//! - Symbolic links inside the directory are not followed, except for [`Layout::link`].
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use regex::Regex;
+use tidemark_engine::disk::uring::sync_folder;
+
+use crate::{Result, named};
+
+/// The marker's content if the tool also created the directory, and may therefore remove it.
+const CREATED: &str = "tidemarkd created this directory.\n";
+const ADOPTED: &str = "tidemarkd uses this directory.\n";
+
+/// The root of a new file system has this entry and still counts as empty.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// The entries that a tool creates in one kind of directory.
+pub struct Layout {
+    /// The kind of directory, for error messages.
+    pub description: &'static str,
+    /// The name of the marker file.
+    pub marker: &'static str,
+    /// Regular expressions for the relative paths of the tool's files and subdirectories.
+    pub files: String,
+    pub directories: String,
+    /// A subdirectory that may be a symbolic link. The link itself is never deleted.
+    pub link: Option<&'static str>,
+    /// Returns whether a non-empty directory without a marker may be used: its entries with the tool's names
+    /// must have been written by an earlier release.
+    pub can_adopt: fn(&Path, &Listing) -> bool,
+}
+
+/// The contents of a directory, as paths relative to it.
+#[derive(Default)]
+pub struct Listing {
+    pub files: Vec<String>,
+    /// A directory comes after its subdirectories.
+    pub directories: Vec<String>,
+    /// Entries that the layout does not name.
+    pub foreign: Vec<String>,
+}
+
+/// A directory that has the marker of its layout.
+pub struct OwnedDirectory {
+    path: PathBuf,
+    marker: &'static str,
+    link: Option<&'static str>,
+    files: Regex,
+    directories: Regex,
+}
+
+impl OwnedDirectory {
+    /// Opens the directory, creating and marking it if necessary. Fails without changing anything if it
+    /// belongs to something else.
+    pub fn claim(path: &Path, layout: &Layout) -> Result<Self> {
+        let anchored = |pattern| Regex::new(&format!("^(?:{pattern})$")).expect("layouts are valid patterns");
+        let directory = Self {
+            path: path.to_owned(),
+            marker: layout.marker,
+            link: layout.link,
+            files: anchored(&layout.files),
+            directories: anchored(&layout.directories),
+        };
+        let is_new = create_private_directory(path).map_err(named(path))?;
+        let listing = directory.list("")?;
+        let marker = path.join(layout.marker);
+        if fs::symlink_metadata(&marker).is_ok_and(|metadata| metadata.is_file()) {
+            return Ok(directory);
+        }
+        let first = listing.foreign.iter().chain(&listing.files).chain(&listing.directories).next();
+        if let Some(entry) = first.filter(|_| !(layout.can_adopt)(path, &listing)) {
+            return Err(format!(
+                "{} is not a {} and is not empty (it contains {entry}); choose a new or empty directory",
+                path.display(),
+                layout.description
+            ));
+        }
+        let content = if is_new { CREATED } else { ADOPTED };
+        let mut file = File::create_new(&marker).map_err(named(&marker))?;
+        file.write_all(content.as_bytes()).and_then(|()| sync_folder(path)).map_err(named(&marker))?;
+        Ok(directory)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Lists the subdirectory `below` recursively, or everything if `below` is empty. The marker is omitted.
+    /// Fails if a symbolic link has the name of one of the tool's entries.
+    pub fn list(&self, below: &str) -> Result<Listing> {
+        let mut listing = Listing::default();
+        self.walk(below, &mut listing)?;
+        Ok(listing)
+    }
+
+    fn walk(&self, below: &str, listing: &mut Listing) -> Result<()> {
+        let path = self.path.join(below);
+        for entry in fs::read_dir(&path).map_err(named(&path))? {
+            let entry = entry.map_err(named(&path))?;
+            let kind = entry.file_type().map_err(named(&path))?;
+            let name = Path::new(below).join(entry.file_name()).to_string_lossy().into_owned();
+            let (is_file, is_directory) = (self.files.is_match(&name), self.directories.is_match(&name));
+            if kind.is_symlink() && self.link == Some(name.as_str()) {
+                self.walk(&name, listing)?;
+            } else if kind.is_symlink() && (is_file || is_directory) {
+                return Err(format!(
+                    "{} is a symbolic link, which is not followed; remove it or choose another \
+                     directory",
+                    entry.path().display()
+                ));
+            } else if kind.is_dir() && is_directory {
+                self.walk(&name, listing)?;
+                listing.directories.push(name);
+            } else if !kind.is_dir() && is_file {
+                listing.files.push(name);
+            } else if name != self.marker && entry.file_name() != LOST_AND_FOUND {
+                listing.foreign.push(name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the tool's entries under `below` whose relative paths `is_obsolete` selects.
+    pub fn delete(&self, below: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
+        let listing = self.list(below)?;
+        for name in listing.files.iter().filter(|name| is_obsolete(name)) {
+            let path = self.path.join(name);
+            fs::remove_file(&path).map_err(named(&path))?;
+        }
+        let mut directories = listing.directories.iter().filter(|name| is_obsolete(name));
+        directories.try_for_each(|name| remove_if_empty(&self.path.join(name)))
+    }
+
+    /// Deletes the tool's entries in the subdirectory `name`, and then the subdirectory if it is empty.
+    pub fn remove_subdirectory(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        if !fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
+            return Ok(());
+        }
+        self.delete(name, |_| true)?;
+        remove_if_empty(&path)
+    }
+
+    /// Deletes all of the tool's entries, and the directory itself if the tool created it. A directory that
+    /// still has other entries keeps its marker, so that it can be used again.
+    pub fn remove(&self) -> Result<()> {
+        self.delete("", |_| true)?;
+        if !self.list("")?.foreign.is_empty() {
+            return Ok(());
+        }
+        let marker = self.path.join(self.marker);
+        let was_created = fs::read(&marker).is_ok_and(|content| content == CREATED.as_bytes());
+        fs::remove_file(&marker).map_err(named(&marker))?;
+        if was_created { remove_if_empty(&self.path) } else { Ok(()) }
+    }
+}
+
+fn remove_if_empty(path: &Path) -> Result<()> {
+    match fs::remove_dir(path) {
+        Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => Err(named(path)(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Creates a directory with mode 0700, and its parents with the default mode. Returns whether it is new.
+pub fn create_private_directory(path: &Path) -> io::Result<bool> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    match DirBuilder::new().mode(0o700).create(path) {
+        Ok(()) => Ok(true),
+        Err(_) if path.is_dir() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns options for writing a file that, if it is new, only its owner can read.
+pub fn private_file() -> OpenOptions {
+    let mut options = File::options();
+    options.write(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
+    options
+}
+
+/// Writes a new file durably with mode 0600. Fails if it exists.
+pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
+    let mut file = private_file().create_new(true).open(path).map_err(named(path))?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(named(path))
+}

@@ -1,0 +1,56 @@
+//! Creates shard groups on the target that cover the source's time ranges.
+
+use tidemark_engine::model::TimeRange;
+use tidemark_meta::{Command, Data, RetentionPolicyInfo};
+
+use super::admin_client::Target;
+use crate::Result;
+
+/// A time range of a retention policy that shard groups must cover.
+pub struct Wanted {
+    pub database: String,
+    pub policy: String,
+    pub time: TimeRange,
+}
+
+/// Creates a shard group for each uncovered part of `spans`. Returns metadata in which all of them are
+/// covered.
+pub fn cover(target: &Target, spans: &[Wanted]) -> Result<Data> {
+    loop {
+        let data = target.catalogue()?;
+        let mut is_covered = true;
+        for Wanted { database, policy, time } in spans {
+            let known = data.retention_policy(database, policy);
+            let known =
+                known.ok_or_else(|| format!("retention policy {database}.{policy} no longer exists"))?;
+            for time in gaps(known, *time) {
+                is_covered = false;
+                let (database, retention_policy) = (database.clone(), policy.clone());
+                target.propose(&Command::CreateShardGroupOver {
+                    database,
+                    retention_policy,
+                    time,
+                    slices: 0,
+                })?;
+            }
+        }
+        if is_covered {
+            return Ok(data);
+        }
+    }
+}
+
+/// Returns the parts of `time` that no live shard group covers.
+fn gaps(policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<TimeRange> {
+    let (mut gaps, mut start) = (Vec::new(), time.start);
+    for group in policy.groups_in(time) {
+        if group.start > start {
+            gaps.push(TimeRange::new(start, group.start));
+        }
+        start = start.max(group.end);
+    }
+    if start < time.end {
+        gaps.push(TimeRange::new(start, time.end));
+    }
+    gaps
+}

@@ -1,0 +1,233 @@
+//! A tool's work directory, which holds temporary files and a record of each completed task. An interrupted
+//! import resumes with the tasks that have no record.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use tidemark_engine::coded_struct;
+use tidemark_engine::disk::uring::sync_folder;
+use tidemark_engine::model::binary::{self, Coded};
+
+use super::file_owner::{Owner, create_folder};
+use super::owned_dir::{Layout, Listing, OwnedDirectory, private_file};
+use crate::{Result, named};
+
+/// The number and checksum of a measurement's imported values, and the number skipped.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Moved {
+    pub measurement: Vec<u8>,
+    pub values: u64,
+    pub sum: u64,
+    pub left_out: u64,
+}
+
+/// The result of a completed import task.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Record {
+    /// Fingerprint of the source files. The task runs again if it changes.
+    pub fingerprint: u64,
+    pub measurements: Vec<Moved>,
+    /// Messages about data that could not be read.
+    pub lost: Vec<String>,
+    pub notes: Vec<String>,
+    /// Total size of the new files.
+    pub bytes: u64,
+    /// Whether the source has values outside their shard group's time range.
+    pub has_strays: bool,
+}
+
+coded_struct!(Moved { measurement, values, sum, left_out });
+coded_struct!(Record { fingerprint, measurements, lost, notes, bytes, has_strays });
+
+/// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
+/// change. Ids are never reused, so a policy that was dropped and created again does not match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PausedPolicy {
+    pub cluster: u64,
+    pub policy: u64,
+}
+
+coded_struct!(PausedPolicy { cluster, policy });
+
+pub struct Work {
+    directory: OwnedDirectory,
+    /// The intended owner of any files left behind.
+    owner: Option<Owner>,
+    _lock: File,
+}
+
+impl Drop for Work {
+    fn drop(&mut self) {
+        // Another user may resume the run. If this process is killed first, that user can still read and
+        // replace the files.
+        if let (Some(owner), Ok(listing)) = (self.owner, self.directory.list("")) {
+            for name in listing.files.iter().chain(&listing.directories) {
+                let _ = owner.take(&self.path().join(name));
+            }
+        }
+    }
+}
+
+const MARKER: &str = ".tidemark-work";
+const LOCK: &str = "lock";
+const TARGET: &str = "target";
+const PAUSED: &str = "paused";
+
+/// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory must be
+/// listed here.
+fn layout() -> Layout {
+    const ID: &str = "(0|[1-9][0-9]*)";
+    // See `ImportTask::name`. Its last part is a time in nanoseconds, so a date such as 2024-10-15 does not
+    // match.
+    let piece = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
+    let files = [
+        r"lock|(target|paused)(\.tmp)?|server\.log|server/socket".to_owned(),
+        format!(r"{piece}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
+        format!(r"({piece}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
+    ];
+    Layout {
+        description: "Tidemark work directory",
+        marker: MARKER,
+        files: files.join("|"),
+        directories: format!(r"server|{piece}\.unpacked(/{ID})?"),
+        link: None,
+        can_adopt: is_legacy,
+    }
+}
+
+/// Earlier releases first created an empty lock file, and then recorded the id of the target cluster.
+fn is_legacy(path: &Path, listing: &Listing) -> bool {
+    let has_lock = fs::metadata(path.join(LOCK)).is_ok_and(|lock| lock.is_file() && lock.len() == 0);
+    has_lock && (listing.foreign.is_empty() || target_cluster(path).is_some())
+}
+
+fn target_cluster(path: &Path) -> Option<u64> {
+    binary::whole(&fs::read(path.join(TARGET)).ok()?).ok()
+}
+
+impl Work {
+    /// Opens and locks a work directory. Fails if it is in use, or is a non-empty directory of another kind.
+    pub fn open(folder: &Path) -> Result<Self> {
+        folder.parent().map_or(Ok(None), create_folder).map_err(named(folder))?;
+        let owner = Owner::of(folder);
+        let directory = OwnedDirectory::claim(folder, &layout())?;
+        let path = folder.join(LOCK);
+        let lock = private_file().create(true).open(&path).map_err(named(&path))?;
+        for path in [folder, &folder.join(MARKER), &path] {
+            owner.map_or(Ok(()), |owner| owner.take(path)).map_err(named(path))?;
+        }
+        match lock.try_lock() {
+            Ok(()) => Ok(Self { directory, owner, _lock: lock }),
+            Err(TryLockError::WouldBlock) => Err(format!(
+                "work directory {} is in use by another import, export or restore",
+                folder.display()
+            )),
+            Err(TryLockError::Error(error)) => Err(named(&path)(error)),
+        }
+    }
+
+    pub fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Deletes leftover temporary files, and any progress that was recorded for a different cluster.
+    pub fn begin(&self, cluster: u64) -> Result<()> {
+        let is_same = target_cluster(self.path()) == Some(cluster);
+        self.directory.delete("", |name| {
+            let is_of_piece = name.starts_with(|first: char| first.is_ascii_digit());
+            let is_progress = name.ends_with(".record") || name.ends_with(".txt");
+            is_of_piece && !(is_same && is_progress)
+        })?;
+        // See `has_legacy_migration`.
+        self.update_paused_policies(|_| {})?;
+        self.save(TARGET, &cluster)
+    }
+
+    /// Returns whether release 7031218 began a migration into the running cluster here. That release recorded
+    /// its target but no paused policies, while later ones write that list first. Only a migration into a
+    /// stopped server has a server log.
+    pub fn has_legacy_migration(&self, cluster: u64) -> bool {
+        let lacks = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
+        target_cluster(self.path()) == Some(cluster) && lacks(PAUSED) && lacks("server.log")
+    }
+
+    /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.
+    pub fn remove_subdirectory(&self, name: &str) -> Result<()> {
+        self.directory.remove_subdirectory(name)
+    }
+
+    pub fn record(&self, name: &str) -> Option<Record> {
+        binary::whole(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
+    }
+
+    /// Saves a task's record durably.
+    pub fn keep(&self, name: &str, record: &Record) -> Result<()> {
+        self.save(&format!("{name}.record"), record)
+    }
+
+    pub fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
+        let path = self.path().join(PAUSED);
+        match fs::read(&path) {
+            Ok(bytes) => binary::whole(&bytes).map_err(|error| named(&path)(error.0)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(named(&path)(error)),
+        }
+    }
+
+    /// Changes the list of paused policies durably.
+    pub fn update_paused_policies(&self, update: impl FnOnce(&mut Vec<PausedPolicy>)) -> Result<()> {
+        let mut paused = self.paused_policies()?;
+        update(&mut paused);
+        self.save(PAUSED, &paused)
+    }
+
+    fn save(&self, name: &str, value: &impl Coded) -> Result<()> {
+        let (path, beside) = (self.path().join(name), self.path().join(format!("{name}.tmp")));
+        let mut file = File::create(&beside).map_err(named(&beside))?;
+        file.write_all(&binary::bytes_of(value)).and_then(|()| file.sync_all()).map_err(named(&beside))?;
+        fs::rename(&beside, &path).and_then(|()| sync_folder(self.path())).map_err(named(&path))
+    }
+
+    /// Concatenates the tasks' skipped values into a new file at or next to `path`, and returns its path.
+    /// Returns `None` if nothing was skipped.
+    pub fn gather_left_out(&self, pieces: &[String], path: &Path) -> Result<Option<PathBuf>> {
+        let parts = pieces.iter().map(|piece| self.path().join(format!("{piece}.txt")));
+        let parts: Vec<PathBuf> = parts.filter(|part| part.exists()).collect();
+        if parts.is_empty() {
+            return Ok(None);
+        }
+        let (mut all, path) = create_numbered(path)?;
+        self.owner.map_or(Ok(()), |owner| owner.take(&path)).map_err(named(&path))?;
+        for part in parts {
+            let mut part = File::open(&part).map_err(named(&part))?;
+            std::io::copy(&mut part, &mut all).map_err(named(&path))?;
+        }
+        all.sync_all().map_err(named(&path))?;
+        Ok(Some(path))
+    }
+
+    /// Deletes the work files after a successful run. The list of paused policies stays until it is empty.
+    pub fn remove(self) -> Result<()> {
+        // First, so that an interrupted removal does not look like a legacy migration.
+        self.directory.delete("", |name| name == TARGET)?;
+        match self.paused_policies()?.is_empty() {
+            true => self.directory.remove(),
+            false => self.directory.delete("", |name| name != PAUSED && name != LOCK),
+        }
+    }
+}
+
+/// Creates `NAME.txt`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on that does not exist. A user may
+/// have edited the file of an earlier run.
+fn create_numbered(path: &Path) -> Result<(File, PathBuf)> {
+    let (mut candidate, mut number) = (path.to_owned(), 0);
+    loop {
+        match private_file().create_new(true).open(&candidate) {
+            Ok(file) => return Ok((file, candidate)),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) => return Err(named(&candidate)(error)),
+        }
+        candidate = path.with_extension(format!("{number}.txt"));
+    }
+}

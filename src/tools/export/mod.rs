@@ -1,0 +1,281 @@
+//! `tidemarkd export-influxdb`: converts a stopped server or a backup to an InfluxDB 1.x directory. It writes
+//! `meta/meta.db` and the TSM files of each shard; influxd rebuilds everything else.
+
+pub mod tsm1_files;
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Component, Path, PathBuf};
+use std::process::ExitCode;
+
+use futures_lite::future::block_on;
+use tidemark_cli::{errln, out, outln};
+use tidemark_config::Effective;
+use tidemark_engine::compact::offline::whole_file;
+use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_meta::store::offline;
+use tidemark_meta::{Data, Privilege, SubscriptionMode};
+
+use super::backup::create::{catalogue_of, has_all};
+use super::common::admin_client::{Patience, Target};
+use super::common::args::Flags;
+use super::common::file_owner::{Owner, create_folder};
+use super::common::offline_server::OwnServer;
+use super::common::owned_dir::{create_private_directory, write_private};
+use super::common::work_dir::Work;
+use super::{Result, named};
+use crate::tsm1::meta as theirs;
+
+const HELP: &str = "\
+Writes the data of a stopped server as the folder of an influxd 1.x: databases, retention policies, users, continuous queries,
+subscriptions and every value. Nothing of this server changes.
+
+Usage: tidemarkd move-out [flags] FOLDER
+
+FOLDER is new, or empty. influxd starts on it with [meta] dir = FOLDER/meta, [data] dir = FOLDER/data, wal-dir = FOLDER/wal.
+
+    -config <path>
+            The configuration of the Tidemark server; found as by run.
+    -backup <folder>
+            Of a backup instead, which `tidemarkd backup` has written: of a cluster it has everything.
+";
+
+/// The bcrypt cost that influxd uses.
+const BCRYPT_COST: u32 = 10;
+
+/// Runs `export-influxdb` and exits with 0 if nothing is missing.
+pub fn move_out(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
+    let flags = match Flags::read(arguments, &["config", "backup"], &[]) {
+        Ok(Some(flags)) => flags,
+        Ok(None) => {
+            out!("{HELP}");
+            return ExitCode::SUCCESS;
+        }
+        Err(error) => return failed(&error),
+    };
+    let [folder] = flags.places.as_slice() else {
+        return failed("expected exactly one output directory, which must be new or empty");
+    };
+    let moved = match flags.path("backup") {
+        Some(backup) => of_backup(&backup, folder),
+        None => of_server(folder, flags.path("config").or_else(found_config).as_deref()),
+    };
+    match moved {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => failed(&error),
+    }
+}
+
+fn failed(error: &str) -> ExitCode {
+    errln!("export-influxdb: {error}");
+    ExitCode::FAILURE
+}
+
+/// Exports a stopped single-node server. Returns whether the export is complete.
+fn of_server(folder: &Path, config_path: Option<&Path>) -> Result<bool> {
+    refuse_full(folder)?;
+    let config = Effective::load(config_path, |name| std::env::var(name).ok());
+    let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+    let known = block_on(offline::read(PlainDisk::new(&*config.meta.dir), "journal"));
+    if known.data.nodes.len() > 1 {
+        return Err(
+            "this node holds only part of the cluster's data; run `tidemarkd backup -host HOST:PORT \
+             COPY`, then `tidemarkd export-influxdb -backup COPY DIR`"
+                .to_owned(),
+        );
+    }
+    let work = Work::open(&config.data.dir.join("move-out"))?;
+    // Replay the WAL and snapshot each shard explicitly, because shutdown may not have time to flush a large
+    // cache.
+    let (server, connection) = OwnServer::start(config_path, &config, work.path())?;
+    let target = Target { connection };
+    let data = target.catalogue()?;
+    let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
+    for group in policies.flat_map(|policy| policy.live_groups()) {
+        group.shards.iter().try_for_each(|shard| target.files(group, shard, 0, Patience::Usual).map(drop))?;
+    }
+    server.stop()?;
+    write(&data, &config.data.dir, work.path(), folder)?;
+    work.remove().map(|()| true)
+}
+
+fn of_backup(backup: &Path, folder: &Path) -> Result<bool> {
+    refuse_full(folder)?;
+    let data = catalogue_of(backup)?;
+    let is_whole = has_all(backup, &data);
+    // Put temporary files in the output directory, so that the backup is not modified.
+    create_output(folder)?;
+    let work = Work::open(&folder.join("on-the-way"))?;
+    write(&data, backup, work.path(), folder)?;
+    work.remove().map(|()| is_whole)
+}
+
+fn refuse_full(folder: &Path) -> Result<()> {
+    let is_empty = match fs::read_dir(folder) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) if error.kind() == ErrorKind::NotFound => true,
+        Err(error) => return Err(named(folder)(error)),
+    };
+    if is_empty { Ok(()) } else { Err(format!("{} is not empty", folder.display())) }
+}
+
+/// Creates the output directory with private `meta` and `data` subdirectories. Returns their intended owner.
+fn create_output(folder: &Path) -> Result<Option<Owner>> {
+    folder.parent().map_or(Ok(None), create_folder).map_err(named(folder))?;
+    let owner = Owner::of(folder);
+    for path in [folder, &folder.join("meta"), &folder.join("data")] {
+        create_private_directory(path).map_err(named(path))?;
+        owner.map_or(Ok(()), |owner| owner.take(path)).map_err(named(path))?;
+    }
+    Ok(owner)
+}
+
+/// Validates a database or retention policy name for use as a directory name. The server rejects names that
+/// are paths, but a corrupt backup may contain one that escapes the output directory.
+fn directory_name(name: &str) -> Result<&str> {
+    match Path::new(name).components().next() {
+        Some(Component::Normal(first)) if first == name => Ok(name),
+        _ => Err(format!("the metadata has an invalid name: {name:?}")),
+    }
+}
+
+fn write(data: &Data, root: &Path, scratch: &Path, folder: &Path) -> Result<()> {
+    let owner = create_output(folder)?;
+    let scratch = std::path::absolute(scratch).map_err(named(scratch))?;
+    let written = write_values(data, root, &scratch.to_string_lossy(), folder)?;
+    for (database, policy, values) in &written {
+        outln!("{database}.{policy}: {values} values");
+    }
+    let (catalogue, locked_out) = catalogue(data)?;
+    write_private(&folder.join("meta/meta.db"), &catalogue.to_bytes())?;
+    if !locked_out.is_empty() {
+        outln!("influxd cannot verify the passwords of these users; set new ones: {}", locked_out.join(", "));
+    }
+    owner.map_or(Ok(()), |owner| owner.take_all(folder)).map_err(named(folder))
+}
+
+/// Writes InfluxDB TSM files for each shard group and returns the value count of each retention policy.
+/// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
+/// to `root`.
+pub fn write_values(
+    data: &Data,
+    root: &Path,
+    scratch: &str,
+    folder: &Path,
+) -> Result<Vec<(String, String, u64)>> {
+    let disk = PlainDisk::new(root);
+    let mut all = Vec::new();
+    for database in &data.databases {
+        for policy in &database.retention_policies {
+            let mut sum = 0;
+            for group in policy.live_groups() {
+                let mut files = Vec::new();
+                for shard in &group.shards {
+                    let own = format!("data/{}/{}", group.id, shard.id);
+                    let made = format!("{scratch}/{}.tsm", shard.id);
+                    let file = block_on(whole_file(&disk, &own, &made)).map_err(|error| error.to_string())?;
+                    files.extend(file);
+                }
+                let place = folder
+                    .join("data")
+                    .join(directory_name(&database.name)?)
+                    .join(directory_name(&policy.name)?)
+                    .join(group.id.0.to_string());
+                fs::create_dir_all(&place).map_err(named(&place))?;
+                sum += block_on(tsm1_files::write(&disk, &files, &place))?;
+                for made in files.iter().filter(|file| !file.starts_with("data/")) {
+                    fs::remove_file(root.join(made)).map_err(named(root))?;
+                }
+            }
+            all.push((database.name.clone(), policy.name.clone(), sum));
+        }
+    }
+    Ok(all)
+}
+
+/// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
+pub fn catalogue(data: &Data) -> Result<(theirs::Catalogue, Vec<String>)> {
+    let mut locked_out = Vec::new();
+    let mut users = Vec::new();
+    for user in &data.users {
+        let hash = match user.hash.starts_with("$2") {
+            true => user.hash.clone(),
+            false => {
+                locked_out.push(user.name.clone());
+                // Hash a random password, which locks the account.
+                let unknown: [u8; 32] = std::array::from_fn(|_| fresh_byte());
+                bcrypt::hash(unknown.map(|byte| byte | 1), BCRYPT_COST).map_err(|error| error.to_string())?
+            }
+        };
+        let privileges = user.privileges.iter().map(|(database, privilege)| theirs::Privilege {
+            database: database.clone(),
+            privilege: match privilege {
+                Privilege::None => 0,
+                Privilege::Read => 1,
+                Privilege::Write => 2,
+                Privilege::All => 3,
+            },
+        });
+        users.push(theirs::User {
+            name: user.name.clone(),
+            hash,
+            admin: user.admin,
+            privileges: privileges.collect(),
+        });
+    }
+    let databases = data.databases.iter().map(|database| theirs::Database {
+        name: database.name.clone(),
+        default_policy: database.default_retention_policy.clone(),
+        policies: database.retention_policies.iter().map(|policy| policy_of(policy)).collect(),
+        continuous_queries: database
+            .continuous_queries
+            .iter()
+            .map(|query| theirs::ContinuousQuery { name: query.name.clone(), query: query.query.clone() })
+            .collect(),
+    });
+    let catalogue = theirs::Catalogue {
+        term: 1,
+        index: data.index,
+        cluster_id: data.cluster_id,
+        databases: databases.collect(),
+        users,
+        last_node_id: 0,
+        last_group_id: data.last_shard_group_id,
+        last_shard_id: data.last_shard_group_id,
+    };
+    Ok((catalogue, locked_out))
+}
+
+/// Returns a random byte derived from the standard library's hash keys.
+fn fresh_byte() -> u8 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(0) as u8
+}
+
+/// Converts a retention policy. Each shard group gets a single shard with the group's id.
+fn policy_of(policy: &tidemark_meta::RetentionPolicyInfo) -> theirs::Policy {
+    let groups = policy.live_groups().map(|group| theirs::Group {
+        id: group.id.0,
+        start: group.start,
+        end: group.end,
+        deleted_at: 0,
+        shards: vec![theirs::Shard { id: group.id.0 }],
+    });
+    let subscriptions = policy.subscriptions.iter().map(|subscription| theirs::Subscription {
+        name: subscription.name.clone(),
+        mode: match subscription.mode {
+            SubscriptionMode::All => "ALL".to_owned(),
+            SubscriptionMode::Any => "ANY".to_owned(),
+        },
+        destinations: subscription.destinations.clone(),
+    });
+    theirs::Policy {
+        name: policy.name.clone(),
+        duration: policy.duration,
+        group_duration: policy.shard_group_duration,
+        replicas: policy.replica_n,
+        groups: groups.collect(),
+        subscriptions: subscriptions.collect(),
+    }
+}

@@ -1,0 +1,208 @@
+//! Reads the output of `influxd backup` (portable or legacy) as an import source. Several backups in one
+//! directory are read oldest first, and a file from a later backup replaces an earlier one of the same name.
+//!
+//! ```text
+//! portable   TIME.manifest (JSON) · TIME.meta · TIME.s<shard>.tar.gz
+//! legacy     meta.NN · <database>.<policy>.<shard>.NN, each a tar
+//! ```
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use flate2::read::GzDecoder;
+use serde::Deserialize;
+
+use super::merged_input::Findings;
+use super::source::ShardFiles;
+use crate::common::work_dir::Work;
+use crate::tsm1::meta::{Catalogue, PortableCatalogue, legacy_catalogue};
+use crate::{Result, named};
+
+/// The combined contents of the backups in a directory.
+pub struct Backups {
+    pub catalogue: Catalogue,
+    /// The archives of each shard, oldest first.
+    pub shards: BTreeMap<u64, Vec<PathBuf>>,
+    pub notes: Vec<String>,
+    pub missing: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Manifest {
+    meta: MetaFile,
+    #[serde(default)]
+    limited: bool,
+    #[serde(default)]
+    files: Option<Vec<ShardFile>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MetaFile {
+    file_name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ShardFile {
+    #[serde(rename = "shardID")]
+    shard: u64,
+    file_name: String,
+}
+
+/// Reads the backups in a directory. Returns `None` if there are none.
+pub fn find(folder: &Path) -> Result<Option<Backups>> {
+    let mut names: Vec<String> = fs::read_dir(folder)
+        .map_err(named(folder))?
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect();
+    // File names contain a timestamp or sequence number, so this sorts oldest first.
+    names.sort();
+    let manifests: Vec<&String> = names.iter().filter(|name| name.ends_with(".manifest")).collect();
+    if !manifests.is_empty() {
+        return portable(folder, &manifests).map(Some);
+    }
+    let is_meta = |name: &&String| name.strip_prefix("meta.").is_some_and(is_number);
+    match names.iter().rfind(is_meta) {
+        Some(meta) => legacy(folder, meta, &names).map(Some),
+        None => Ok(None),
+    }
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+fn portable(folder: &Path, manifests: &[&String]) -> Result<Backups> {
+    let (mut shards, mut notes, mut missing) = (BTreeMap::<u64, Vec<PathBuf>>::new(), Vec::new(), Vec::new());
+    let mut catalogue = None;
+    for name in manifests {
+        let path = folder.join(name);
+        let text = fs::read(&path).map_err(named(&path))?;
+        let manifest: Manifest = serde_json::from_slice(&text).map_err(named(&path))?;
+        if manifest.limited {
+            notes.push(format!("{name} is a partial backup; data that it excludes is not imported"));
+        }
+        for file in manifest.files.unwrap_or_default() {
+            let archive = folder.join(&file.file_name);
+            match archive.is_file() {
+                true => shards.entry(file.shard).or_default().push(archive),
+                false => missing
+                    .push(format!("{}: file is listed in {name} but does not exist", archive.display())),
+            }
+        }
+        let path = folder.join(&manifest.meta.file_name);
+        let bytes = fs::read(&path).map_err(named(&path))?;
+        let read = PortableCatalogue::read(&bytes);
+        catalogue = Some(read.map_err(|error| format!("{}: {}", path.display(), error.0))?);
+    }
+    let catalogue = catalogue.ok_or_else(|| format!("{}: no backup found", folder.display()))?;
+    Ok(Backups { catalogue, shards, notes, missing }.with_note_of_several())
+}
+
+fn legacy(folder: &Path, meta: &str, names: &[String]) -> Result<Backups> {
+    let path = folder.join(meta);
+    let bytes = fs::read(&path).map_err(named(&path))?;
+    let catalogue = legacy_catalogue(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))?;
+    let mut shards = BTreeMap::<u64, Vec<PathBuf>>::new();
+    for name in names.iter().filter(|name| !name.starts_with("meta.")) {
+        // Database and policy names may contain dots, so parse the numbers from the end.
+        let mut parts = name.rsplitn(3, '.');
+        let number = parts.next().filter(|number| is_number(number));
+        let shard = parts.next().and_then(|shard| shard.parse().ok());
+        if let (Some(_), Some(shard), Some(_)) = (number, shard, parts.next()) {
+            shards.entry(shard).or_default().push(folder.join(name));
+        }
+    }
+    let mut notes = Vec::new();
+    if shards.is_empty() {
+        notes.push(
+            "the backup contains no data: `influxd backup` without -database saves only metadata".to_owned(),
+        );
+    }
+    Ok(Backups { catalogue, shards, notes, missing: Vec::new() }.with_note_of_several())
+}
+
+impl Backups {
+    fn with_note_of_several(mut self) -> Self {
+        if self.shards.values().any(|archives| archives.len() > 1) {
+            self.notes
+                .push("merging several backups: data that was deleted between them may reappear".to_owned());
+        }
+        self
+    }
+}
+
+/// Shards whose archives have been unpacked. Dropping this deletes the unpacked files.
+pub struct Unpacked<'a> {
+    pub shards: Vec<ShardFiles>,
+    work: &'a Work,
+    /// The subdirectory of the work directory that holds the files.
+    name: String,
+}
+
+impl Drop for Unpacked<'_> {
+    fn drop(&mut self) {
+        let _ = self.work.remove_subdirectory(&self.name);
+    }
+}
+
+/// Unpacks the shards that are stored in archives and passes the others through. Truncated or corrupt
+/// archives are recorded in `findings`.
+pub fn unpack<'a>(
+    shards: &[ShardFiles],
+    work: &'a Work,
+    piece: &str,
+    findings: &mut Findings,
+) -> Result<Unpacked<'a>> {
+    let mut unpacked = Unpacked { shards: shards.to_vec(), work, name: format!("{piece}.unpacked") };
+    for (at, shard) in unpacked.shards.iter_mut().enumerate() {
+        if shard.archives.is_empty() {
+            continue;
+        }
+        let folder = work.path().join(&unpacked.name).join(at.to_string());
+        fs::create_dir_all(&folder).map_err(named(&folder))?;
+        for archive in std::mem::take(&mut shard.archives) {
+            if let Err(error) = unpack_one(&archive, &folder) {
+                findings
+                    .lost
+                    .push(format!("{}: archive is truncated or corrupt: {error}", archive.display()));
+            }
+        }
+        let mut files: Vec<PathBuf> =
+            fs::read_dir(&folder).map_err(named(&folder))?.flatten().map(|entry| entry.path()).collect();
+        files.retain(|path| path.extension().is_some_and(|ending| ending == "tsm"));
+        files.sort();
+        shard.tsm = files;
+    }
+    Ok(unpacked)
+}
+
+fn unpack_one(archive: &Path, folder: &Path) -> io::Result<()> {
+    let file = BufReader::new(File::open(archive)?);
+    let is_zipped = archive.extension().is_some_and(|ending| ending == "gz");
+    let reader: Box<dyn Read> = if is_zipped { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
+    let mut tar = tar::Archive::new(reader);
+    for entry in tar.entries()? {
+        let mut entry = entry?;
+        // Use only the file name, because the path could point outside the directory.
+        let path = entry.path()?.into_owned();
+        let Some(name) = path.file_name().filter(|_| entry.header().entry_type().is_file()) else { continue };
+        let is_wanted = path.extension().is_some_and(|ending| ending == "tsm" || ending == "tombstone");
+        if is_wanted {
+            let (place, length) = (folder.join(name), entry.size());
+            let copied = io::copy(&mut entry, &mut File::create(&place)?)?;
+            if copied != length {
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    format!("{} is incomplete", path.display()),
+                ));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,349 @@
+//! Merges the TSM files and WALs of an InfluxDB shard group into one stream of series, in InfluxDB's key
+//! order. Each series lists its fields and the locations of their values, oldest first.
+
+use std::collections::{HashMap, btree_map};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use smallvec::SmallVec;
+use tidemark_engine::model::{FieldType, TimeRange};
+
+use super::source::ShardFiles;
+use crate::tsm1::block::{Block, Decoder};
+use crate::tsm1::tsm_file::{BlockEntry, Keys, TsmFile, Window};
+use crate::tsm1::tsm_writer::TsmWriter;
+use crate::tsm1::wal::{Arrived, Cache, SegmentEnd};
+use crate::tsm1::{Damage, key, tombstone};
+use crate::{Result, named};
+
+/// Memory limit for WAL contents. Beyond it, they are spilled to temporary TSM files.
+const WAL_BYTES_MAX: usize = 48 << 20;
+
+/// Deleted time ranges (inclusive) by key.
+type Deleted = HashMap<Vec<u8>, Vec<(i64, i64)>>;
+
+/// Problems found while reading a source.
+#[derive(Debug, Default)]
+pub struct Findings {
+    pub damages: Vec<Damage>,
+    /// Data loss other than corruption at a known offset.
+    pub lost: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+pub enum Input {
+    File { file: TsmFile, deleted: Deleted },
+    Wal(Cache),
+}
+
+/// The TSM files and WAL contents of a shard group, oldest first.
+pub struct Inputs {
+    all: Vec<Input>,
+    /// Temporary files spilled from the WAL, deleted on drop.
+    made: Vec<PathBuf>,
+}
+
+impl Drop for Inputs {
+    fn drop(&mut self) {
+        for path in &self.made {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+impl Inputs {
+    /// Opens the files and reads the WALs of `shards`. `scratch` is the path prefix for temporary files.
+    pub fn open(shards: &[ShardFiles], scratch: &Path, findings: &mut Findings) -> Result<Self> {
+        let mut inputs = Self { all: Vec::new(), made: Vec::new() };
+        for shard in shards {
+            for (path, tombstones) in shard.tsm.iter().zip(shard.tombstones()) {
+                match TsmFile::open(path) {
+                    Ok(file) => {
+                        let deleted = deleted(&tombstones, findings)?;
+                        inputs.all.push(Input::File { file, deleted });
+                    }
+                    Err(damage) => findings.damages.push(damage),
+                }
+            }
+            inputs.add_wal(&shard.wal, scratch, findings)?;
+        }
+        Ok(inputs)
+    }
+
+    fn add_wal(&mut self, segments: &[PathBuf], scratch: &Path, findings: &mut Findings) -> Result<()> {
+        let first = self.all.len();
+        let mut cache = Cache::default();
+        for path in segments {
+            let bytes = fs::read(path).map_err(named(path))?;
+            let made = &mut self.all[first..];
+            let added = cache.add(&bytes, |(key, from, to)| {
+                for input in made.iter_mut() {
+                    if let Input::File { deleted, .. } = input {
+                        deleted.entry(key.to_vec()).or_default().push((from, to));
+                    }
+                }
+            });
+            match added {
+                Ok(SegmentEnd::Whole) => {}
+                Ok(SegmentEnd::Torn { offset }) => findings.notes.push(format!(
+                    "{}: the last entry is truncated at byte {offset}, probably by a crash; it was \
+                     not acknowledged",
+                    path.display()
+                )),
+                Err((offset, error)) => findings.damages.push(Damage {
+                    path: path.clone(),
+                    offset: offset as u64,
+                    what: error.0.to_owned(),
+                }),
+            }
+            if cache.bytes > WAL_BYTES_MAX {
+                self.put_aside(std::mem::take(&mut cache), scratch)?;
+            }
+        }
+        if !cache.keys.is_empty() {
+            self.all.push(Input::Wal(cache));
+        }
+        Ok(())
+    }
+
+    /// Writes cached WAL data to TSM files. A key whose type changed needs one file per run of the same type.
+    fn put_aside(&mut self, cache: Cache, scratch: &Path) -> Result<()> {
+        let parts = cache.keys.values().map(Vec::len).max().unwrap_or(0);
+        for part in 0..parts {
+            let path = scratch.with_extension(format!("wal{}", self.made.len()));
+            let mut writer = TsmWriter::create(&path).map_err(named(&path))?;
+            self.made.push(path.clone());
+            for (key, arrived) in &cache.keys {
+                let Some(arrived) = arrived.get(part) else { continue };
+                let Arrived { times, values } = arrived.in_order();
+                if !writer.add(key, &times, &values).map_err(named(&path))? {
+                    return Err(format!("{}: the WAL has too many values for one series", path.display()));
+                }
+            }
+            writer.finish().map_err(named(&path))?;
+            let file = TsmFile::open(&path).map_err(|damage| damage.to_string())?;
+            self.all.push(Input::File { file, deleted: Deleted::new() });
+        }
+        Ok(())
+    }
+
+    pub fn get(&self, at: usize) -> &Input {
+        &self.all[at]
+    }
+
+    pub fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    /// Appends the timestamps of a block to `out`.
+    pub fn times(
+        &self,
+        input: usize,
+        entry: &BlockEntry,
+        window: &mut Window,
+        out: &mut Vec<i64>,
+    ) -> Result<(), Damage> {
+        let Input::File { file, .. } = &self.all[input] else { return Ok(()) };
+        let bytes = window.block(file, entry)?;
+        let read = Block::open(bytes).and_then(|block| Decoder::default().times(block.times, out));
+        read.map_err(|error| Damage {
+            path: file.path().to_owned(),
+            offset: entry.offset,
+            what: error.0.to_owned(),
+        })
+    }
+
+    pub fn walk(&self, findings: &mut Findings) -> Walk<'_> {
+        let cursors = self.all.iter().map(|input| match input {
+            Input::File { file, .. } => Cursor::File { keys: file.keys(), is_over: false },
+            Input::Wal(cache) => Cursor::Wal { rest: cache.keys.iter(), next: None },
+        });
+        let mut walk = Walk { cursors: cursors.collect(), key: Vec::new() };
+        walk.cursors.iter_mut().for_each(|cursor| cursor.advance(findings));
+        walk
+    }
+}
+
+fn deleted(path: &Path, findings: &mut Findings) -> Result<Deleted> {
+    let mut deleted = Deleted::new();
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(deleted),
+        bytes => bytes.map_err(named(path))?,
+    };
+    match tombstone::read(&bytes) {
+        Ok(tombstones) => {
+            if tombstones.is_misread {
+                findings.notes.push(format!(
+                    "{}: InfluxDB 1.4 and later ignore this old tombstone format, so the source may \
+                     still show the deleted values; they are not imported",
+                    path.display()
+                ));
+            }
+            for one in tombstones.all {
+                deleted.entry(one.key).or_default().push((one.from, one.to));
+            }
+        }
+        Err(error) => findings.damages.push(Damage {
+            path: path.to_owned(),
+            offset: 0,
+            what: format!("{}; the values that this tombstone file deleted will reappear", error.0),
+        }),
+    }
+    Ok(deleted)
+}
+
+enum Cursor<'a> {
+    File { keys: Keys<'a>, is_over: bool },
+    Wal { rest: btree_map::Iter<'a, Vec<u8>, Vec<Arrived>>, next: Option<(&'a Vec<u8>, &'a Vec<Arrived>)> },
+}
+
+impl<'a> Cursor<'a> {
+    fn key(&self) -> Option<&[u8]> {
+        match self {
+            Self::File { keys, is_over } => (!is_over).then_some(keys.key.as_slice()),
+            Self::Wal { next, .. } => next.map(|(key, _)| key.as_slice()),
+        }
+    }
+
+    /// Advances to the next key. A corrupt index ends the cursor.
+    fn advance(&mut self, findings: &mut Findings) {
+        match self {
+            Self::File { keys, is_over } => match keys.next() {
+                Ok(is_there) => *is_over = !is_there,
+                Err(damage) => {
+                    *is_over = true;
+                    findings.damages.push(damage);
+                }
+            },
+            Self::Wal { rest, next } => *next = rest.next(),
+        }
+    }
+
+    fn take(&mut self) -> Values<'a> {
+        match self {
+            Self::File { keys, .. } => {
+                Values::Blocks { field_type: keys.field_type, entries: std::mem::take(&mut keys.entries) }
+            }
+            Self::Wal { next, .. } => Values::Arrived(next.map_or(&[], |(_, arrived)| arrived.as_slice())),
+        }
+    }
+}
+
+/// The location of a field's values in one input.
+pub enum Values<'a> {
+    /// Blocks in a TSM file. At high cardinality, most series have only one.
+    Blocks {
+        field_type: FieldType,
+        entries: SmallVec<[BlockEntry; 1]>,
+    },
+    Arrived(&'a [Arrived]),
+}
+
+pub struct Part<'a> {
+    /// Index of the input.
+    pub input: usize,
+    pub values: Values<'a>,
+}
+
+#[derive(Default)]
+pub struct FieldParts<'a> {
+    pub name: Vec<u8>,
+    /// Oldest first.
+    pub parts: Vec<Part<'a>>,
+}
+
+#[derive(Default)]
+pub struct Series<'a> {
+    /// The series key as InfluxDB stored it, which may not be canonical.
+    pub key: Vec<u8>,
+    pub fields: Vec<FieldParts<'a>>,
+    /// Buffers from earlier series, retained for reuse.
+    spare: Vec<FieldParts<'a>>,
+}
+
+impl<'a> Series<'a> {
+    fn clear(&mut self) {
+        self.spare.append(&mut self.fields);
+    }
+
+    fn begin_field(&mut self, name: &[u8]) {
+        let mut field = self.spare.pop().unwrap_or_default();
+        field.name.clear();
+        field.name.extend_from_slice(name);
+        field.parts.clear();
+        self.fields.push(field);
+    }
+}
+
+/// See [`Inputs::walk`].
+pub struct Walk<'a> {
+    cursors: Vec<Cursor<'a>>,
+    key: Vec<u8>,
+}
+
+impl<'a> Walk<'a> {
+    /// Reads the next series into `series`. Returns false at the end.
+    pub fn next(&mut self, series: &mut Series<'a>, findings: &mut Findings) -> bool {
+        series.clear();
+        while let Some(least) = self.cursors.iter().filter_map(Cursor::key).min() {
+            let split = key::split(least);
+            let is_known = split.is_some();
+            match split {
+                Some((key, _)) if !series.fields.is_empty() && series.key != key => return true,
+                Some((key, field)) => {
+                    if series.fields.is_empty() {
+                        series.key.clear();
+                        series.key.extend_from_slice(key);
+                    }
+                    series.begin_field(field);
+                }
+                None => findings.notes.push(format!(
+                    "skipped a key without a field name: {:?}",
+                    String::from_utf8_lossy(least)
+                )),
+            }
+            self.key.clear();
+            self.key.extend_from_slice(least);
+            for (input, cursor) in self.cursors.iter_mut().enumerate() {
+                if cursor.key() == Some(self.key.as_slice()) {
+                    if let Some(field) = series.fields.last_mut().filter(|_| is_known) {
+                        field.parts.push(Part { input, values: cursor.take() });
+                    }
+                    cursor.advance(findings);
+                }
+            }
+        }
+        !series.fields.is_empty()
+    }
+}
+
+impl Values<'_> {
+    /// Returns whether all timestamps are within `span`.
+    pub fn are_within(&self, span: TimeRange) -> bool {
+        match self {
+            Self::Blocks { entries, .. } => {
+                entries.iter().all(|entry| span.contains(entry.min_time) && span.contains(entry.max_time))
+            }
+            Self::Arrived(parts) => {
+                parts.iter().flat_map(|part| &part.times).all(|time| span.contains(*time))
+            }
+        }
+    }
+
+    /// Returns the type of the most recently written values within `span`, if there are any.
+    pub fn type_within(&self, span: TimeRange) -> Option<FieldType> {
+        match self {
+            Self::Blocks { field_type, entries } => {
+                entries.iter().any(|entry| overlaps(entry, span)).then_some(*field_type)
+            }
+            Self::Arrived(parts) => {
+                let is_within = |part: &&Arrived| part.times.iter().any(|time| span.contains(*time));
+                parts.iter().rev().find(is_within).map(|part| part.values.field_type())
+            }
+        }
+    }
+}
+
+pub fn overlaps(entry: &BlockEntry, span: TimeRange) -> bool {
+    entry.min_time < span.end && entry.max_time >= span.start
+}

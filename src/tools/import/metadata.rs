@@ -1,0 +1,282 @@
+//! Imports InfluxDB's databases, retention policies, users, continuous queries and subscriptions. Objects
+//! that already exist are left unchanged, so every step can be repeated.
+
+use std::net::{ToSocketAddrs, UdpSocket};
+
+use tidemark_influxql::duration::format_duration_go;
+use tidemark_influxql::quote_ident;
+use tidemark_meta::{
+    Command, ContinuousQueryRun, Data, Privilege, RetentionPolicyChange, RetentionPolicySpec,
+    SubscriptionMode,
+};
+
+use super::source::Source;
+use crate::Result;
+use crate::common::admin_client::Target;
+use crate::common::work_dir::{PausedPolicy, Work};
+use crate::tsm1::meta::{Catalogue, Database, Policy, User};
+
+/// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
+const BCRYPT_COST_MAX: u32 = 14;
+
+/// Objects that failed to import, and notes about objects that differ from the source.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub lost: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+impl Outcome {
+    fn lose<T>(&mut self, what: &str, done: Result<T>) {
+        if let Err(error) = done {
+            self.lost.push(format!("{what}: {error}"));
+        }
+    }
+}
+
+/// Creates databases, retention policies and users. `pause_retention` creates the policies with an infinite
+/// duration, so that nothing expires during an online import.
+pub fn begin(source: &Catalogue, target: &Target, work: &Work, is_resting: bool) -> Result<Outcome> {
+    let (data, mut outcome) = (target.catalogue()?, Outcome::default());
+    for database in &source.databases {
+        let is_new = data.database(&database.name).is_none();
+        if is_new {
+            let name = database.name.clone();
+            target.propose(&Command::CreateDatabase { name, spec: None, autocreate: false })?;
+        }
+        for policy in &database.policies {
+            let made = create_policy(&data, target, database, policy, is_new, is_resting, &mut outcome.notes);
+            let is_created =
+                made.map_err(|error| format!("retention policy {}.{}: {error}", database.name, policy.name))?;
+            if is_created && is_resting && policy.duration != 0 {
+                record_paused(target, work, &database.name, &policy.name)?;
+            }
+        }
+    }
+    for user in &source.users {
+        if data.user(&user.name).is_some() {
+            outcome.notes.push(format!("user {} already exists and was not changed", user.name));
+            continue;
+        }
+        let created = create_user(target, user);
+        outcome.lose(&format!("user {}", user.name), created);
+    }
+    Ok(outcome)
+}
+
+/// Records a policy after it was created. If the process is killed in between, the policy stays infinite and
+/// `-finish` reports it, which loses no data.
+fn record_paused(target: &Target, work: &Work, database: &str, policy: &str) -> Result<()> {
+    let data = target.catalogue()?;
+    let created = data.retention_policy(database, policy);
+    let paused = created.map(|created| PausedPolicy { cluster: data.cluster_id, policy: created.id.0 });
+    work.update_paused_policies(|all| all.extend(paused))
+}
+
+/// Records the policies that release 7031218 paused, if it began this migration. That release kept no list,
+/// so a policy counts as paused if it matches what `import-influxdb` creates and the source's duration would
+/// not expire a shard group that only the target has.
+pub fn adopt_legacy_policies(source: &Source, target: &Target, work: &Work, now: i64) -> Result<()> {
+    let data = target.catalogue()?;
+    if !work.has_legacy_migration(data.cluster_id) {
+        return Ok(());
+    }
+    let mut paused = Vec::new();
+    for database in &source.catalogue.databases {
+        for policy in database.policies.iter().filter(|policy| policy.duration != 0) {
+            let Some(current) = data.retention_policy(&database.name, &policy.name) else { continue };
+            let moved = source
+                .groups
+                .iter()
+                .filter(|group| group.database == database.name && group.policy == policy.name);
+            let has_own_history = current.live_groups().any(|own| {
+                let would_expire = own.end < now.saturating_sub(policy.duration);
+                would_expire && !moved.clone().any(|group| group.time().overlaps(&own.range()))
+            });
+            if current.duration == 0
+                && current.shard_group_duration == policy.group_duration
+                && !has_own_history
+            {
+                paused.push(PausedPolicy { cluster: data.cluster_id, policy: current.id.0 });
+            }
+        }
+    }
+    work.update_paused_policies(|all| all.extend(paused))
+}
+
+/// Creates a retention policy unless it exists, and returns whether it did.
+fn create_policy(
+    data: &Data,
+    target: &Target,
+    database: &Database,
+    policy: &Policy,
+    is_new: bool,
+    is_resting: bool,
+    notes: &mut Vec<String>,
+) -> Result<bool> {
+    let wanted = if is_resting { 0 } else { policy.duration };
+    if let Some(known) = data.database(&database.name).and_then(|known| known.retention_policy(&policy.name))
+    {
+        if ![wanted, policy.duration].contains(&known.duration) {
+            notes.push(format!(
+                "retention policy {}.{} already exists with a different duration and was not changed",
+                database.name, policy.name
+            ));
+        }
+        return Ok(false);
+    }
+    // InfluxDB stores a single replica, so let a cluster choose its default replication factor.
+    let replica_n = Some(policy.replicas).filter(|&replicas| replicas > 1 || data.nodes.len() == 1);
+    let spec = RetentionPolicySpec {
+        name: policy.name.clone(),
+        duration: Some(wanted),
+        replica_n,
+        shard_group_duration: Some(policy.group_duration),
+    };
+    let make_default = is_new && database.default_policy == policy.name;
+    let name = database.name.clone();
+    target.propose(&Command::CreateRetentionPolicy { database: name, spec, make_default }).map(|_| true)
+}
+
+fn create_user(target: &Target, user: &User) -> Result<()> {
+    let cost = user.hash.split('$').nth(2).and_then(|cost| cost.parse::<u32>().ok());
+    match cost.filter(|_| user.hash.starts_with("$2")) {
+        None => return Err("the password hash is not a bcrypt hash".to_owned()),
+        Some(cost) if cost > BCRYPT_COST_MAX => {
+            return Err(format!(
+                "the password's bcrypt cost of {cost} exceeds the maximum of {BCRYPT_COST_MAX}; \
+                 create the user with a new password"
+            ));
+        }
+        Some(_) => {}
+    }
+    let (name, hash) = (user.name.clone(), user.hash.clone());
+    target.propose(&Command::CreateUser { name, hash, admin: user.admin })?;
+    for granted in &user.privileges {
+        let privilege = match granted.privilege {
+            1 => Privilege::Read,
+            2 => Privilege::Write,
+            3 => Privilege::All,
+            _ => Privilege::None,
+        };
+        let (user, database) = (user.name.clone(), granted.database.clone());
+        target.propose(&Command::SetPrivilege { user, database, privilege })?;
+    }
+    Ok(())
+}
+
+/// Creates continuous queries and subscriptions, and resumes paused retention. The source has already
+/// computed the windows that ended before `computed_until`.
+pub fn finish(source: &Catalogue, target: &Target, work: &Work, computed_until: i64) -> Result<Outcome> {
+    let (data, mut outcome) = (target.catalogue()?, Outcome::default());
+    for database in &source.databases {
+        let Some(known) = data.database(&database.name) else {
+            outcome.lost.push(format!("database {} no longer exists", database.name));
+            continue;
+        };
+        let mut runs = Vec::new();
+        for query in &database.continuous_queries {
+            if known.continuous_queries.iter().any(|known| known.name == query.name) {
+                continue;
+            }
+            let created = target.execute(&query.query);
+            if created.is_ok() {
+                runs.push(ContinuousQueryRun {
+                    database: known.id,
+                    name: query.name.clone(),
+                    last_run: computed_until,
+                    due_again: Vec::new(),
+                    error: String::new(),
+                });
+            }
+            outcome.lose(&format!("continuous query {} of {}", query.name, database.name), created);
+        }
+        if !runs.is_empty() {
+            target.propose(&Command::NoteContinuousQueryRuns { runs })?;
+        }
+        for policy in &database.policies {
+            let Some(info) = known.retention_policy(&policy.name) else { continue };
+            resume_retention(target, work, &data, &database.name, policy, &mut outcome.notes)?;
+            for subscription in &policy.subscriptions {
+                let name = format!("subscription {} of {}.{}", subscription.name, database.name, policy.name);
+                if info.subscriptions.iter().any(|known| known.name == subscription.name) {
+                    continue;
+                }
+                if subscription.destinations.iter().any(|url| points_at(url, target)) {
+                    outcome.notes.push(format!("skipped {name} because its destination is this server"));
+                    continue;
+                }
+                let created = target.propose(&Command::CreateSubscription {
+                    database: database.name.clone(),
+                    retention_policy: policy.name.clone(),
+                    name: subscription.name.clone(),
+                    mode: if subscription.mode == "ANY" {
+                        SubscriptionMode::Any
+                    } else {
+                        SubscriptionMode::All
+                    },
+                    destinations: subscription.destinations.clone(),
+                });
+                outcome.lose(&name, created);
+            }
+        }
+    }
+    Ok(outcome)
+}
+
+/// Gives a paused retention policy the source's duration. Any other policy stays unchanged, because a shorter
+/// duration would delete the target's own data.
+fn resume_retention(
+    target: &Target,
+    work: &Work,
+    data: &Data,
+    database: &str,
+    policy: &Policy,
+    notes: &mut Vec<String>,
+) -> Result<()> {
+    let Some(current) = data.retention_policy(database, &policy.name) else { return Ok(()) };
+    let id = PausedPolicy { cluster: data.cluster_id, policy: current.id.0 };
+    let is_paused = work.paused_policies()?.contains(&id);
+    if current.duration == 0 && policy.duration != 0 {
+        if is_paused {
+            let change = RetentionPolicyChange { duration: Some(policy.duration), ..Default::default() };
+            let (database, name) = (database.to_owned(), policy.name.clone());
+            target.propose(&Command::AlterRetentionPolicy { database, name, change })?;
+        } else {
+            notes.push(format!(
+                "retention policy {database}.{} stays infinite, because {} has no record that \
+                 import-influxdb created it. To delete old data as the source does, run: ALTER \
+                 RETENTION POLICY {} ON {} DURATION {}",
+                policy.name,
+                work.path().display(),
+                quote_ident(&policy.name),
+                quote_ident(database),
+                format_duration_go(policy.duration)
+            ));
+        }
+    }
+    if is_paused {
+        work.update_paused_policies(|all| all.retain(|paused| *paused != id))?;
+    }
+    Ok(())
+}
+
+/// Returns whether a subscription destination is the target itself, which would forward points in a loop.
+fn points_at(url: &str, target: &Target) -> bool {
+    let place = url.split_once("://").map_or(url, |(_, place)| place).trim_end_matches('/');
+    let Ok(mut addresses) = place.to_socket_addrs() else { return false };
+    let known = &target.connection.target().address;
+    match target.connection.target().unix {
+        // The target is local and listens on the configured port.
+        Some(_) => addresses.any(|address| {
+            u32::from(address.port()) == known.port && UdpSocket::bind((address.ip(), 0)).is_ok()
+        }),
+        None => {
+            let own: Vec<_> = (known.host.as_str(), known.port as u16)
+                .to_socket_addrs()
+                .map(Iterator::collect)
+                .unwrap_or_default();
+            addresses.any(|address| own.contains(&address))
+        }
+    }
+}

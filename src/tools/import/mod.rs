@@ -1,0 +1,362 @@
+//! `tidemarkd import-influxdb`: imports an InfluxDB 1.x server or backup.
+//!
+//! 1. Print a summary of the source, with time and space estimates.
+//! 2. Create databases, retention policies and users, then import the shard groups, newest first. Imported
+//!    points never overwrite existing ones.
+//! 3. Import values that are outside their shard group's time range. They come last, so they lose any
+//!    conflict.
+//! 4. Start continuous queries, subscriptions and retention enforcement.
+
+pub mod archives;
+pub mod convert;
+pub mod estimate;
+pub mod fields;
+pub mod merged_input;
+pub mod metadata;
+pub mod series_reader;
+pub mod skipped;
+pub mod source;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tidemark_cli::{errln, out, outln};
+use tidemark_config::Effective;
+use tidemark_engine::model::TimeRange;
+use tidemark_meta::{Command, Data, RetentionPolicyInfo};
+
+use super::Result;
+use super::common::admin_client::Target;
+use super::common::args::{Flags, Login};
+use super::common::offline_server::OwnServer;
+use super::common::progress;
+use super::common::shard_groups::{Wanted, cover};
+use super::common::work_dir::{Record, Work};
+use convert::{Piece, convert, uncovered_time};
+use source::{Source, SourceGroup};
+
+const HELP: &str = "\
+Takes over the data of an InfluxDB 1.x: databases, retention policies, users, continuous queries, subscriptions and every value.
+The source is only read. Ended at any moment, the same command goes on where it was.
+
+Usage: tidemarkd move-in [flags] SOURCE
+
+SOURCE is the folder of a stopped influxd (with meta, data and wal), its configuration file, or a folder with backups.
+
+    -config <path>
+            The configuration of the Tidemark server that takes the data over. It must be stopped; found as by run.
+    -host <host:port>
+            A Tidemark server that runs, instead: the data goes beneath what it has.
+    -catalogue
+            Databases, retention policies and users alone: the values come later.
+    -finish
+            With -host: continuous queries, subscriptions and retention begin, which rested until now.
+            Use the same work directory as before: it records which retention policies may be changed.
+    -username <name>, -password <password>
+            An administrator of that server; also from INFLUX_USERNAME and INFLUX_PASSWORD.
+    -unsafeSsl
+            Take any certificate of an https server.
+    -work <path>
+            Where files are made: by default beside the data, or with -host in ./tidemark-move-in.
+            It must be new, empty, or the work directory of an earlier run.
+    -plan
+            Tell what there is, and do nothing.
+
+The exit code is 0 when nothing is missing.
+";
+
+/// Command-line options.
+#[derive(Debug, Default)]
+struct Options {
+    source: PathBuf,
+    /// Configuration file of a stopped target server.
+    config: Option<PathBuf>,
+    /// Address and credentials of a running target server, if `-host` is set.
+    login: Login,
+    /// The work directory.
+    work: Option<PathBuf>,
+    /// Print the summary and exit.
+    is_plan: bool,
+    /// Import only databases, retention policies and users.
+    is_catalogue: bool,
+    /// Start continuous queries, subscriptions and retention after an online import.
+    is_finish: bool,
+}
+
+impl Options {
+    /// Parses the arguments. Returns `None` if they request help.
+    fn read(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> Result<Option<Self>> {
+        let with_value = [&["config", "work"][..], &Login::VALUES].concat();
+        let switches = [&["catalogue", "finish", "plan"][..], &Login::SWITCHES].concat();
+        let Some(flags) = Flags::read(arguments, &with_value, &switches)? else {
+            return Ok(None);
+        };
+        let [source] = flags.places.as_slice() else {
+            return Err(
+                "expected exactly one SOURCE: an InfluxDB directory, configuration file or backup".to_owned()
+            );
+        };
+        let options = Self {
+            source: source.clone(),
+            config: flags.path("config").or_else(found_config),
+            login: Login::of(&flags),
+            work: flags.path("work"),
+            is_plan: flags.is_on("plan"),
+            is_catalogue: flags.is_on("catalogue"),
+            is_finish: flags.is_on("finish"),
+        };
+        match options.is_finish && options.login.host.is_empty() {
+            true => {
+                Err("-finish requires -host; an import into a stopped server finishes automatically"
+                    .to_owned())
+            }
+            false => Ok(Some(options)),
+        }
+    }
+}
+
+/// Suffix of the file that lists skipped values. The file is created next to the work directory.
+const LEFT_OUT: &str = "left-out.txt";
+
+/// Runs `import-influxdb` and exits with 0 if nothing is missing. `find_config` locates the default
+/// configuration file.
+pub fn move_in(arguments: &[String], found_config: fn() -> Option<PathBuf>) -> ExitCode {
+    let moved = Options::read(arguments, found_config).and_then(|options| match options {
+        Some(options) => run(&options),
+        None => {
+            out!("{HELP}");
+            Ok(true)
+        }
+    });
+    match moved {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            errln!("import-influxdb: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs the import and returns whether it is complete.
+fn run(options: &Options) -> Result<bool> {
+    let source = Source::open(&options.source)?;
+    let workers = std::thread::available_parallelism().map_or(1, usize::from);
+    if options.is_plan {
+        progress::plan(&source, None, workers);
+        return Ok(true);
+    }
+    let config = Effective::load(options.config.as_deref(), |name| std::env::var(name).ok());
+    let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+    let folder = match (&options.work, options.login.host.as_str()) {
+        (Some(folder), _) => folder.clone(),
+        (None, "") => config.data.dir.join("move-in"),
+        (None, _) => PathBuf::from("tidemark-move-in"),
+    };
+    let work = Work::open(&folder)?;
+    let (server, connection) = match options.login.host.is_empty() {
+        true => {
+            let (server, connection) = OwnServer::start(options.config.as_deref(), &config, &folder)?;
+            (Some(server), connection)
+        }
+        false => (None, options.login.connection("")?),
+    };
+    let target = Target { connection };
+    let is_beside_writes = server.is_none();
+    metadata::adopt_legacy_policies(&source, &target, &work, now_ns())?;
+    let mut is_whole = true;
+    if options.is_catalogue {
+        is_whole = tell(metadata::begin(&source.catalogue, &target, &work, is_beside_writes)?);
+    } else if !options.is_finish {
+        progress::plan(&source, Some(target.room()?), workers);
+        let moving = Move { source: &source, target: &target, work: &work, workers };
+        is_whole = moving.values(is_beside_writes, &folder)?;
+    }
+    if !is_beside_writes && !options.is_catalogue || options.is_finish {
+        let computed_until = if is_beside_writes { now_ns() } else { source.written_at };
+        is_whole &= tell(metadata::finish(&source.catalogue, &target, &work, computed_until)?);
+    } else if is_beside_writes {
+        outln!(
+            "continuous queries, subscriptions and retention are paused until you run `import-influxdb \
+             -finish`"
+        );
+        outln!("run it with the same work directory: {}", folder.display());
+    }
+    if let Some(server) = server {
+        server.stop()?;
+    }
+    if is_whole {
+        work.remove()?;
+        if !options.is_catalogue && !options.is_finish {
+            outln!("import complete: everything was imported");
+        }
+    }
+    Ok(is_whole)
+}
+
+fn now_ns() -> i64 {
+    chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
+}
+
+/// Prints the outcome of a metadata step. Returns whether nothing is missing.
+fn tell(outcome: metadata::Outcome) -> bool {
+    outcome.notes.iter().for_each(|note| outln!("note: {note}"));
+    outcome.lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
+    outcome.lost.is_empty()
+}
+
+struct Move<'a> {
+    source: &'a Source,
+    target: &'a Target,
+    work: &'a Work,
+    workers: usize,
+}
+
+impl Move<'_> {
+    /// Imports the schema and all values. Returns whether nothing is missing.
+    fn values(&self, is_resting: bool, folder: &Path) -> Result<bool> {
+        let before = self.source.fingerprint();
+        self.work.begin(self.target.catalogue()?.cluster_id)?;
+        let mut is_whole = tell(metadata::begin(&self.source.catalogue, self.target, self.work, is_resting)?);
+        is_whole &= self.source.missing.is_empty();
+        self.source.missing.iter().for_each(|missing| outln!("MISSING: {missing}"));
+        let filled = self.source.groups.iter().filter(|group| group.files().next().is_some());
+        let spans: Vec<Wanted> = filled
+            .map(|group| Wanted {
+                database: group.database.clone(),
+                policy: group.policy.clone(),
+                time: group.time(),
+            })
+            .collect();
+        let data = cover(self.target, &spans)?;
+        let mut pieces = Vec::new();
+        for group in &self.source.groups {
+            let Some(policy) = data.retention_policy(&group.database, &group.policy) else { continue };
+            pieces.extend(pieces_within(group, policy, group.time()));
+        }
+        let mut done = self.convert(pieces, &data)?;
+
+        let (strays, data) = self.strays(&done)?;
+        if !strays.is_empty() {
+            outln!("importing values outside their shard group's time range:");
+            done.extend(self.convert(strays, &data)?);
+        }
+        let names: Vec<String> = done.iter().map(|(piece, _)| piece.name()).collect();
+        let records: Vec<_> = done.into_iter().map(|(piece, record)| (piece.group, record)).collect();
+        is_whole &= !progress::table(&records);
+        let left_out = folder.with_file_name(format!(
+            "{}-{LEFT_OUT}",
+            folder.file_name().unwrap_or_default().to_string_lossy()
+        ));
+        if let Some(path) = self.work.gather_left_out(&names, &left_out)? {
+            outln!("skipped values and the reasons are listed in {}", path.display());
+        }
+        if self.source.fingerprint() != before {
+            outln!("MISSING: the source changed during the import; stop influxd and run the import again");
+            is_whole = false;
+        }
+        Ok(is_whole)
+    }
+
+    /// Returns tasks for values outside their shard group's time range, creating target groups as needed.
+    fn strays(&self, done: &[(Piece, Record)]) -> Result<(Vec<Piece>, Data)> {
+        let mut data = self.target.catalogue()?;
+        let mut pieces = Vec::new();
+        let mut seen = Vec::new();
+        for (piece, _) in done.iter().filter(|(_, record)| record.has_strays) {
+            let group = &piece.group;
+            if seen.contains(&group.id) {
+                continue;
+            }
+            seen.push(group.id);
+            loop {
+                let policy = data.retention_policy(&group.database, &group.policy);
+                let policy = policy.ok_or_else(|| {
+                    format!("retention policy {}.{} no longer exists", group.database, group.policy)
+                })?;
+                let covered: Vec<TimeRange> = policy.live_groups().map(|group| group.range()).collect();
+                let Some(timestamp) = uncovered_time(group, self.work, &piece.name(), &covered)? else {
+                    let before = TimeRange::new(i64::MIN, group.start);
+                    let after = TimeRange::new(group.end, i64::MAX);
+                    pieces.extend(pieces_within(group, policy, before));
+                    pieces.extend(pieces_within(group, policy, after));
+                    break;
+                };
+                self.target.propose(&Command::CreateShardGroup {
+                    database: group.database.clone(),
+                    retention_policy: group.policy.clone(),
+                    timestamp,
+                    slices: 0,
+                    silent: Vec::new(),
+                })?;
+                data = self.target.catalogue()?;
+            }
+        }
+        Ok((pieces, data))
+    }
+
+    /// Runs tasks in parallel. Tasks that an earlier run completed are loaded from their records.
+    fn convert(&self, pieces: Vec<Piece>, data: &Data) -> Result<Vec<(Piece, Record)>> {
+        let all = pieces.len();
+        let (jobs, waiting) = flume::unbounded();
+        let (results, finished) = flume::unbounded::<(Piece, Result<Record>, Duration)>();
+        let mut done = Vec::with_capacity(all);
+        for piece in pieces {
+            let known = self.work.record(&piece.name());
+            match known.filter(|record| record.fingerprint == piece.group.fingerprint()) {
+                Some(record) => done.push((piece, record)),
+                None => _ = jobs.send(piece),
+            }
+        }
+        drop(jobs);
+        if !done.is_empty() {
+            outln!("resuming: {} of {all} tasks were already completed", done.len());
+        }
+        let mut failed = None;
+        std::thread::scope(|scope| {
+            for _ in 0..self.workers.min(waiting.len()) {
+                let (waiting, results) = (waiting.clone(), results.clone());
+                scope.spawn(move || {
+                    while let Ok(piece) = waiting.try_recv() {
+                        let started = Instant::now();
+                        let converted = convert(&piece, self.target, data, self.work);
+                        let _ = results.send((piece, converted, started.elapsed()));
+                    }
+                });
+            }
+            drop(results);
+            while let Ok((piece, converted, took)) = finished.recv() {
+                match converted {
+                    Ok(record) => {
+                        progress::progress(done.len() + 1, all, &piece.group, &record, took);
+                        done.push((piece, record));
+                    }
+                    Err(error) => {
+                        // Let running tasks finish, but start no more.
+                        drop(waiting.drain());
+                        failed.get_or_insert(format!("{}: {error}", piece.group.name()));
+                    }
+                }
+            }
+        });
+        match failed {
+            None => Ok(done),
+            Some(error) => Err(format!("{error}\nrun the same command again to resume")),
+        }
+    }
+}
+
+/// Returns one task for each target shard group that overlaps `time`.
+fn pieces_within(group: &SourceGroup, policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<Piece> {
+    if group.files().next().is_none() {
+        return Vec::new();
+    }
+    let piece = |target: &Arc<tidemark_meta::ShardGroupInfo>| Piece {
+        group: group.clone(),
+        target: Arc::clone(target),
+        time: target.range().intersect(&time),
+    };
+    policy.groups_in(time).map(piece).collect()
+}

@@ -1,0 +1,107 @@
+//! `inspect dump`: prints the index or the values of one TSM file.
+
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+
+use futures_lite::future::block_on;
+use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::model::versions::is_version;
+use tidemark_engine::tsm::{BlockCache, TsmReader};
+
+use super::super::{Result, named};
+use super::rows::Walk;
+use super::{Damages, rows};
+
+/// Dumps a file and returns whether it is free of corruption.
+pub fn run(path: &Path, with_values: bool) -> Result<bool> {
+    let absolute = path.canonicalize().map_err(named(path))?;
+    if !absolute.is_file() {
+        return Err(format!("{}: expected a TSM file, found a directory", path.display()));
+    }
+    let disk = PlainDisk::new(absolute.parent().unwrap_or(Path::new("/")));
+    let name = absolute.to_string_lossy();
+    let mut out = BufWriter::new(io::stdout().lock());
+    let mut damages = Damages::default();
+    let written = block_on(async {
+        let reader = match TsmReader::open(&disk, &name, BlockCache::new(0)).await {
+            Ok(reader) => reader,
+            Err(error) => {
+                damages.tell(error);
+                return Ok(());
+            }
+        };
+        match with_values {
+            true => values(&reader, &mut out, &mut damages).await,
+            false => index(&reader, &mut out, &mut damages).await,
+        }
+    });
+    super::ended(written.and_then(|()| out.flush()))?;
+    Ok(damages.is_none())
+}
+
+async fn values(reader: &TsmReader<PlainDisk>, out: &mut dyn Write, damages: &mut Damages) -> io::Result<()> {
+    let mut lines = Vec::new();
+    rows::each(reader, &mut |error| damages.tell(error), &mut |found| {
+        lines.clear();
+        found.put_lines(|_| true, &mut lines);
+        out.write_all(&lines)
+    })
+    .await
+}
+
+async fn index(reader: &TsmReader<PlainDisk>, out: &mut dyn Write, damages: &mut Damages) -> io::Result<()> {
+    let meta = reader.meta();
+    let time =
+        |at| chrono::DateTime::from_timestamp_nanos(at).to_rfc3339_opts(chrono::SecondsFormat::AutoSi, true);
+    writeln!(
+        out,
+        "{}: {} bytes, {} series, {} blocks, {} rows, {} values, {} to {}{}",
+        reader.path(),
+        meta.bytes,
+        meta.series,
+        meta.blocks,
+        meta.rows,
+        meta.values,
+        time(meta.min_time),
+        time(meta.max_time),
+        if meta.is_cold { ", cold" } else { "" }
+    )?;
+    let Some(mut walk) = Walk::begin(reader, &mut |error| damages.tell(error)).await else { return Ok(()) };
+    while walk.next(&mut |error| damages.tell(error)).await {
+        let (schema, series) = (&*walk.schema, &walk.series);
+        writeln!(out, "{}", String::from_utf8_lossy(&series.key))?;
+        for block in &series.blocks {
+            let place = match block.is_inline {
+                true => "in the index".to_owned(),
+                false => format!("{} bytes at byte {}", block.data_length, block.data_at),
+            };
+            write!(
+                out,
+                "    {} to {}: {} rows, {place}",
+                time(block.min_time),
+                time(block.max_time),
+                block.rows
+            )?;
+            match reader.chunks(block) {
+                Ok((groups, _)) => {
+                    for group in &groups {
+                        for column in &group.columns {
+                            let field = &schema.fields[column.shape.field.0 as usize];
+                            if !is_version(&field.name) {
+                                let name = String::from_utf8_lossy(&field.name);
+                                let values = group.rows - column.nulls;
+                                write!(out, "; {name} ({}): {values}", field.field_type.name())?;
+                            }
+                        }
+                    }
+                    writeln!(out)?;
+                }
+                Err(error) => {
+                    writeln!(out)?;
+                    damages.tell(error);
+                }
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! `inspect report`: prints sizes and counts.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use futures_lite::future::block_on;
+use tidemark_cli::outln;
+use tidemark_engine::compact::file::file_name;
+use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::model::series_key;
+use tidemark_engine::model::versions::is_version;
+use tidemark_engine::tsm::{BlockCache, SeriesEntry, TsmReader};
+
+use super::super::Result;
+use super::super::common::progress::size;
+use super::Damages;
+use super::layout::{Place, Shard};
+
+type Reader = TsmReader<PlainDisk>;
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Sums {
+    files: u64,
+    blocks: u64,
+    series: u64,
+    values: u64,
+    bytes: u64,
+}
+
+impl Sums {
+    fn add(&mut self, other: Self) {
+        self.files += other.files;
+        self.blocks += other.blocks;
+        self.values += other.values;
+        self.bytes += other.bytes;
+    }
+}
+
+/// Prints a line per shard group. Returns whether the data is free of corruption.
+pub fn by_group(place: &Place, shards: &[Shard]) -> Result<bool> {
+    let mut damages = begin(place);
+    outln!(
+        "{:>7} {:17} {:17} {:>6} {:>9} {:>10} {:>14} {:>10}  policy",
+        "group",
+        "from",
+        "to",
+        "files",
+        "blocks",
+        "series",
+        "values",
+        "size"
+    );
+    let mut all = Sums::default();
+    for of_group in shards.chunk_by(|a, b| a.group == b.group) {
+        let mut sums = Sums::default();
+        for shard in of_group {
+            let readers = open(place, shard, &mut damages);
+            for reader in &readers {
+                let meta = reader.meta();
+                let (blocks, values, bytes) = (meta.blocks, meta.values, meta.bytes);
+                sums.add(Sums { files: 1, blocks, series: 0, values, bytes });
+            }
+            match block_on(count_series(&readers)) {
+                Ok(series) => sums.series += series,
+                Err(error) => damages.tell(place.place_of(&error)),
+            }
+        }
+        let (from, to) = of_group[0].known.as_ref().map_or_else(Default::default, |known| {
+            let time = |at| chrono::DateTime::from_timestamp_nanos(at).format("%Y-%m-%dT%H:%MZ").to_string();
+            (time(known.group.start), time(known.group.end))
+        });
+        outln!(
+            "{:>7} {from:17} {to:17} {:>6} {:>9} {:>10} {:>14} {:>10}  {}",
+            of_group[0].group,
+            sums.files,
+            sums.blocks,
+            sums.series,
+            sums.values,
+            size(sums.bytes),
+            of_group[0].policy()
+        );
+        all.add(sums);
+    }
+    outln!(
+        "{:>43} {:>6} {:>9} {:>10} {:>14} {:>10}",
+        "total",
+        all.files,
+        all.blocks,
+        "",
+        all.values,
+        size(all.bytes)
+    );
+    Ok(damages.is_none())
+}
+
+/// Prints a line per measurement. Returns whether the data is free of corruption.
+pub fn by_measurement(place: &Place, shards: &[Shard]) -> Result<bool> {
+    let mut damages = begin(place);
+    outln!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
+    for of_policy in shards.chunk_by(|a, b| a.policy() == b.policy()) {
+        let mut measurements = BTreeMap::new();
+        for shard in of_policy {
+            for reader in open(place, shard, &mut damages) {
+                if let Err(error) = block_on(add_measurements(&reader, &mut measurements)) {
+                    damages.tell(place.place_of(&error));
+                }
+            }
+        }
+        let policy = of_policy[0].policy();
+        for (name, sums) in measurements {
+            outln!(
+                "{:>9} {:>14} {:>10}  {policy}.{}",
+                sums.blocks,
+                sums.values,
+                size(sums.bytes),
+                String::from_utf8_lossy(&name)
+            );
+        }
+    }
+    Ok(damages.is_none())
+}
+
+/// Prints a summary of the metadata and any corruption in it.
+fn begin(place: &Place) -> Damages {
+    let (catalogue, mut damages) = (&place.catalogue, Damages::default());
+    place.damages.iter().for_each(|damage| damages.tell(damage));
+    let kind = if place.is_backup { "backup" } else { "data directory" };
+    let nodes = catalogue.nodes.len();
+    outln!(
+        "{}: {kind} of {}, {} databases, {} users\n",
+        place.root.display(),
+        if nodes > 1 { format!("a cluster of {nodes} nodes") } else { "one node".to_owned() },
+        catalogue.databases.len(),
+        catalogue.users.len()
+    );
+    damages
+}
+
+/// Opens a shard's files, reporting and skipping those that fail.
+fn open(place: &Place, shard: &Shard, damages: &mut Damages) -> Vec<Reader> {
+    let Some(manifest) = place.manifest(shard, damages) else { return Vec::new() };
+    let mut readers = Vec::with_capacity(manifest.files.len());
+    for file in &manifest.files {
+        let path = format!("{}/{}", shard.folder(), file_name(file.id));
+        match block_on(TsmReader::open(&place.disk, &path, BlockCache::new(0))) {
+            Ok(reader) => readers.push(reader),
+            Err(error) => damages.tell(place.place_of(&error)),
+        }
+    }
+    readers
+}
+
+/// Counts the distinct series in several files.
+async fn count_series(readers: &[Reader]) -> tidemark_engine::Result<u64> {
+    if let [reader] = readers {
+        return Ok(u64::from(reader.meta().series));
+    }
+    let mut cursors: Vec<_> = readers.iter().map(TsmReader::walk).collect();
+    let (mut next, mut entry, mut series) = (BinaryHeap::new(), SeriesEntry::default(), 0);
+    for (at, cursor) in cursors.iter_mut().enumerate() {
+        if cursor.next_unlisted(&mut entry).await?.is_some() {
+            next.push(Reverse((std::mem::take(&mut entry.key), at)));
+        }
+    }
+    let mut last = None;
+    while let Some(Reverse((key, at))) = next.pop() {
+        if cursors[at].next_unlisted(&mut entry).await?.is_some() {
+            next.push(Reverse((std::mem::take(&mut entry.key), at)));
+        }
+        if last.as_ref() != Some(&key) {
+            series += 1;
+            last = Some(key);
+        }
+    }
+    Ok(series)
+}
+
+async fn add_measurements(
+    reader: &Reader,
+    measurements: &mut BTreeMap<Vec<u8>, Sums>,
+) -> tidemark_engine::Result<()> {
+    let schema = reader.schema().await?;
+    let is_field = |field: u32| !is_version(&schema.fields[field as usize].name);
+    let (mut cursor, mut series) = (reader.walk(), SeriesEntry::default());
+    let mut name = Vec::new();
+    while cursor.next_into(&mut series).await? {
+        let own = series_key::measurement(&series.key);
+        if name != *own {
+            name = own.into_owned();
+        }
+        if !measurements.contains_key(&name) {
+            measurements.insert(name.clone(), Sums::default());
+        }
+        let Some(sums) = measurements.get_mut(&name) else { continue };
+        for block in &series.blocks {
+            let (groups, inline) = reader.chunks(block)?;
+            for group in &groups {
+                let fields = group.columns.iter().filter(|column| is_field(column.shape.field.0));
+                sums.values += fields.map(|column| (group.rows - column.nulls) as u64).sum::<u64>();
+            }
+            sums.blocks += 1;
+            sums.bytes += if block.is_inline { inline.len() as u64 } else { block.data_length };
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! Reads the rows of a TSM file by series. Corrupt parts are reported and skipped.
+
+use std::io;
+use std::rc::Rc;
+
+use tidemark_engine::Error;
+use tidemark_engine::disk::blocking::PlainDisk;
+use tidemark_engine::model::versions::is_version;
+use tidemark_engine::tsm::{BlockRows, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader, Wanted};
+use tidemark_line_protocol::format::put_point;
+
+/// A cursor over a file's series that reports and skips corrupt index pages.
+pub struct Walk {
+    pub schema: Rc<Schema>,
+    /// The current series.
+    pub series: SeriesEntry,
+    cursor: SeriesCursor<PlainDisk>,
+}
+
+impl Walk {
+    /// Creates a cursor. Returns `None` if the schema is unreadable, because field names are then unknown.
+    pub async fn begin(reader: &TsmReader<PlainDisk>, damage: &mut dyn FnMut(Error)) -> Option<Self> {
+        match reader.schema().await {
+            // Read one page at a time, so that a corrupt page does not affect the others.
+            Ok(schema) => Some(Self { schema, series: SeriesEntry::default(), cursor: reader.cursor(b"") }),
+            Err(error) => {
+                damage(error);
+                None
+            }
+        }
+    }
+
+    /// Advances to the next series. Returns false at the end.
+    pub async fn next(&mut self, damage: &mut dyn FnMut(Error)) -> bool {
+        loop {
+            match self.cursor.next_into(&mut self.series).await {
+                Ok(is_there) => return is_there,
+                Err(error) => {
+                    damage(error);
+                    self.cursor.skip_page();
+                }
+            }
+        }
+    }
+}
+
+/// Rows of one series, with the schema that names their columns.
+pub struct Found<'a> {
+    pub key: &'a [u8],
+    pub schema: &'a Schema,
+    pub rows: BlockRows,
+}
+
+/// Passes every readable row of a file to `out`.
+pub async fn each(
+    reader: &TsmReader<PlainDisk>,
+    damage: &mut dyn FnMut(Error),
+    out: &mut dyn FnMut(Found<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let Some(mut walk) = Walk::begin(reader, damage).await else { return Ok(()) };
+    while walk.next(damage).await {
+        let (schema, series) = (&*walk.schema, &walk.series);
+        let mut blocks = series.blocks.as_slice();
+        while !blocks.is_empty() {
+            let run = match reader.read_blocks(blocks, Wanted::All).await {
+                Ok(run) => run,
+                // Some block in the batch is corrupt, so read the first one alone.
+                Err(_) => match reader.read_block(&blocks[0], Wanted::All).await {
+                    Ok(rows) => vec![rows],
+                    Err(error) => {
+                        damage(error);
+                        blocks = &blocks[1..];
+                        continue;
+                    }
+                },
+            };
+            blocks = &blocks[run.len()..];
+            for rows in run {
+                out(Found { key: &series.key, schema, rows })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Found<'_> {
+    /// Appends line protocol for each row whose timestamp passes `is_wanted`.
+    pub fn put_lines(&self, is_wanted: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
+        let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();
+        let columns = self.rows.columns.iter().map(|(field, column)| (name_of(*field), column));
+        let mut columns: Vec<_> = columns.filter(|(name, _)| !is_version(name)).collect();
+        columns.sort_by_key(|(name, _)| *name);
+        let mut values = Vec::with_capacity(columns.len());
+        for (at, time) in self.rows.times.iter().enumerate().filter(|(_, time)| is_wanted(**time)) {
+            values.clear();
+            values.extend(columns.iter().filter_map(|(name, column)| Some((*name, column.get(at)?))));
+            if !values.is_empty() {
+                put_point(lines, self.key, values.iter().map(|(name, value)| (*name, value)), *time);
+                lines.push(b'\n');
+            }
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Gorilla float compression. Bits are stored most significant first. The first value takes 64 bits, and each
+//! later value is one of:
+//!
+//! ```text
+//! 0                              same as the previous value
+//! 10 bits                        XOR with the previous value, in the current window
+//! 11 lead:5 width:6 bits         XOR with the previous value, in a new window; width 0 means 64
+//! ```
+//! A window is the `width` bits after `lead` leading zeros. A sentinel NaN ends the stream, and the last byte
+//! is padded with zeros.
+
+use tidemark_engine::model::binary::Malformed;
+
+use super::Result;
+
+const END: u64 = 0x7ff8_0000_0000_0001;
+
+/// Covers reading one value (at most 77 bits) plus one word past the end of the input.
+const PADDING: usize = 24;
+
+/// Decodes floats and appends them to `out`. `padded` is a scratch buffer.
+pub fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> Result<()> {
+    padded.clear();
+    padded.extend_from_slice(bytes);
+    padded.extend_from_slice(&[0; PADDING]);
+    let (mut bits, end) = (Bits { bytes: padded, at: 0 }, bytes.len() * 8);
+    let mut value = bits.take(64);
+    let (mut width, mut shift) = (0, 0);
+    loop {
+        if bits.at > end {
+            return Err(Malformed("float block has no end marker"));
+        }
+        if value == END {
+            return Ok(());
+        }
+        out.push(f64::from_bits(value));
+        let head = bits.peek(13);
+        if head >> 12 == 0 {
+            bits.at += 1;
+            continue;
+        }
+        if head >> 11 & 1 == 0 {
+            bits.at += 2;
+        } else {
+            bits.at += 13;
+            let lead = (head >> 6 & 31) as u32;
+            width = match head & 63 {
+                0 => 64,
+                width => width as u32,
+            };
+            shift = 64u32.checked_sub(lead + width).ok_or(Malformed("invalid float window width"))?;
+        }
+        value ^= bits.take(width) << shift;
+    }
+}
+
+struct Bits<'a> {
+    bytes: &'a [u8],
+    at: usize,
+}
+
+impl Bits<'_> {
+    #[inline(always)]
+    fn take(&mut self, count: u32) -> u64 {
+        let bits = self.peek(count);
+        self.at += count as usize;
+        bits
+    }
+
+    /// Returns the next `count` bits (at most 64) without consuming them. The caller ensures that they start
+    /// before the padding.
+    #[inline(always)]
+    fn peek(&self, count: u32) -> u64 {
+        let (byte, shift) = (self.at / 8, self.at % 8);
+        let Some(word) = self.bytes.get(byte..byte + 9) else { return 0 };
+        let high =
+            u64::from_be_bytes([word[0], word[1], word[2], word[3], word[4], word[5], word[6], word[7]]);
+        // Nine bytes hold 64 bits from any position.
+        let word = high << shift | u64::from(word[8]) >> (8 - shift);
+        if count == 0 { 0 } else { word >> (64 - count) }
+    }
+}
+
+/// Encodes floats and appends them to `out`.
+pub fn encode(values: &[f64], out: &mut Vec<u8>) {
+    let mut bits = BitWriter { out, word: 0, free: 64 };
+    let (mut before, mut window) = (None, None);
+    for value in values.iter().map(|value| value.to_bits()).chain([END]) {
+        let Some(last) = before.replace(value) else {
+            bits.put(value, 64);
+            continue;
+        };
+        let change: u64 = value ^ last;
+        if change == 0 {
+            bits.put(0, 1);
+            continue;
+        }
+        let (lead, trail) = (change.leading_zeros().min(31), change.trailing_zeros());
+        let (lead, trail) = match window {
+            Some((known_lead, known_trail)) if lead >= known_lead && trail >= known_trail => {
+                bits.put(0b10, 2);
+                (known_lead, known_trail)
+            }
+            _ => {
+                bits.put(0b11, 2);
+                bits.put(u64::from(lead), 5);
+                bits.put(u64::from(64 - lead - trail) & 63, 6);
+                (lead, trail)
+            }
+        };
+        window = Some((lead, trail));
+        bits.put(change >> trail, 64 - lead - trail);
+    }
+    bits.finish();
+}
+
+struct BitWriter<'a> {
+    out: &'a mut Vec<u8>,
+    /// Pending bits, aligned to the most significant end.
+    word: u64,
+    free: u32,
+}
+
+impl BitWriter<'_> {
+    /// Appends the lowest `count` bits. All higher bits must be zero.
+    fn put(&mut self, bits: u64, count: u32) {
+        if count < self.free {
+            self.free -= count;
+            self.word |= bits << self.free;
+            return;
+        }
+        let left = count - self.free;
+        self.out.extend_from_slice(&(self.word | bits >> left).to_be_bytes());
+        self.free = 64 - left;
+        self.word = if left == 0 { 0 } else { bits << self.free };
+    }
+
+    fn finish(self) {
+        let bytes = (64 - self.free).div_ceil(8) as usize;
+        self.out.extend_from_slice(&self.word.to_be_bytes()[..bytes]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn floats_come_back_bit_by_bit(values in prop::collection::vec(
+            prop_oneof![Just(0.0), Just(-0.0), Just(1.5), (-100..100i32).prop_map(f64::from), any::<f64>()],
+            0..300,
+        )) {
+            let values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
+            let (mut bytes, mut back) = (Vec::new(), Vec::new());
+            encode(&values, &mut bytes);
+            decode(&bytes, &mut Vec::new(), &mut back).expect("decode");
+            let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
+            prop_assert_eq!(bits(&back), bits(&values));
+        }
+
+        #[test]
+        fn any_bytes_are_read_to_an_end(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode(&bytes, &mut Vec::new(), &mut Vec::new());
+        }
+    }
+}

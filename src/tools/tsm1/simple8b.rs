@@ -1,0 +1,115 @@
+//! Simple8b integer packing. The top four bits of each 64-bit word select the number and width of its values.
+//! The first value is in the lowest bits, and words are always full.
+
+use tidemark_engine::model::binary::Malformed;
+
+use super::Result;
+
+/// Value count and bit width for each selector. Width 0 encodes a run of ones.
+const PACKINGS: [(usize, u32); 16] = [
+    (240, 0),
+    (120, 0),
+    (60, 1),
+    (30, 2),
+    (20, 3),
+    (15, 4),
+    (12, 5),
+    (10, 6),
+    (8, 7),
+    (7, 8),
+    (6, 10),
+    (5, 12),
+    (4, 15),
+    (3, 20),
+    (2, 30),
+    (1, 60),
+];
+
+/// Calls `each` with every decoded number.
+#[inline]
+pub fn decode(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
+    let (words, rest) = bytes.as_chunks::<8>();
+    if !rest.is_empty() {
+        return Err(Malformed("simple8b data length is not a multiple of 8"));
+    }
+    for word in words {
+        let word = u64::from_be_bytes(*word);
+        match word >> 60 {
+            0 => (0..240).for_each(|_| each(1)),
+            1 => (0..120).for_each(|_| each(1)),
+            2 => unpack::<60, 1>(word, &mut each),
+            3 => unpack::<30, 2>(word, &mut each),
+            4 => unpack::<20, 3>(word, &mut each),
+            5 => unpack::<15, 4>(word, &mut each),
+            6 => unpack::<12, 5>(word, &mut each),
+            7 => unpack::<10, 6>(word, &mut each),
+            8 => unpack::<8, 7>(word, &mut each),
+            9 => unpack::<7, 8>(word, &mut each),
+            10 => unpack::<6, 10>(word, &mut each),
+            11 => unpack::<5, 12>(word, &mut each),
+            12 => unpack::<4, 15>(word, &mut each),
+            13 => unpack::<3, 20>(word, &mut each),
+            14 => unpack::<2, 30>(word, &mut each),
+            _ => each(word & ((1 << 60) - 1)),
+        }
+    }
+    Ok(())
+}
+
+#[inline(always)]
+fn unpack<const COUNT: u32, const BITS: u32>(word: u64, each: &mut impl FnMut(u64)) {
+    for at in 0..COUNT {
+        each(word >> (at * BITS) & ((1 << BITS) - 1));
+    }
+}
+
+/// Packs the numbers and appends them to `out`. Returns false and appends nothing if one exceeds 60 bits.
+pub fn encode(mut numbers: &[u64], out: &mut Vec<u8>) -> bool {
+    if numbers.iter().any(|&number| number >= 1 << 60) {
+        return false;
+    }
+    while !numbers.is_empty() {
+        let fits = |&(count, bits): &(usize, u32)| {
+            numbers.get(..count).is_some_and(|head| match bits {
+                0 => head.iter().all(|&number| number == 1),
+                bits => head.iter().all(|&number| number < 1 << bits),
+            })
+        };
+        // The last packing fits any single number.
+        let selector = PACKINGS.iter().position(fits).unwrap_or(PACKINGS.len() - 1);
+        let (count, bits) = PACKINGS[selector];
+        let (head, rest) = numbers.split_at(count);
+        let mut word = (selector as u64) << 60;
+        if bits > 0 {
+            head.iter().zip(0..).for_each(|(&number, at)| word |= number << (at * bits));
+        }
+        out.extend_from_slice(&word.to_be_bytes());
+        numbers = rest;
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn packed_numbers_come_back(numbers in prop::collection::vec(
+            prop_oneof![3 => Just(1), 1 => 0..4u64, 1 => 0..1u64 << 20, 1 => 0..1u64 << 60], 0..700,
+        )) {
+            let (mut bytes, mut back) = (Vec::new(), Vec::new());
+            prop_assert!(encode(&numbers, &mut bytes));
+            decode(&bytes, |number| back.push(number)).expect("words");
+            prop_assert_eq!(back, numbers);
+        }
+    }
+
+    #[test]
+    fn a_number_of_more_than_sixty_bits_is_refused() {
+        let mut bytes = Vec::new();
+        assert!(!encode(&[1, 1 << 60], &mut bytes) && bytes.is_empty());
+    }
+}

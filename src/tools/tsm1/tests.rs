@@ -1,0 +1,302 @@
+//! Round-trip and corruption tests for InfluxDB's file formats.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
+use std::io::{Read, Write};
+use std::path::Path;
+
+use proptest::prelude::*;
+use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn, Value};
+
+use super::block::{Block, Decoder};
+use super::tsm_file::{TsmFile, Window};
+use super::tsm_writer::TsmWriter;
+use super::wal::{Cache, SegmentEnd};
+use super::{encode, key, tombstone, wal};
+
+/// Builds a column of each type from the same numbers.
+fn columns(numbers: &[i64]) -> [ColumnData; 5] {
+    let mut texts = StringColumn::default();
+    numbers.iter().for_each(|number| texts.push(&number.to_be_bytes()[(*number as usize) % 8..]));
+    [
+        ColumnData::Float(numbers.iter().map(|number| *number as f64 / 8.0).collect()),
+        ColumnData::Integer(numbers.to_vec()),
+        ColumnData::Unsigned(numbers.iter().map(|number| *number as u64).collect()),
+        ColumnData::Boolean(numbers.iter().map(|number| number % 3 == 0).collect()),
+        ColumnData::String(texts),
+    ]
+}
+
+fn block(times: &[i64], values: &ColumnData) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode::put_block(times, values, 0..times.len(), &mut bytes);
+    bytes
+}
+
+proptest! {
+    #[test]
+    fn blocks_of_every_type_and_encoding_come_back(
+        differences in prop::collection::vec(prop_oneof![
+            4 => Just(10_000_000_000i64), 2 => (1..100i64).prop_map(|n| n * 1000),
+            1 => 1..1i64 << 40, 1 => 1..1i64 << 61,
+        ], 1..8),
+        numbers in prop::collection::vec(prop_oneof![3 => Just(7i64), 2 => -9..9i64, 1 => any::<i64>()], 9),
+    ) {
+        let times: Vec<i64> = differences
+            .iter()
+            .scan(i64::MIN + 2, |time, difference| {
+                *time = time.saturating_add(*difference);
+                Some(*time)
+            })
+            .collect();
+        for values in columns(&numbers[..times.len()]) {
+            let bytes = block(&times, &values);
+            let opened = Block::open(&bytes).expect("valid checksum");
+            prop_assert_eq!(opened.field_type, values.field_type());
+            prop_assert_eq!(Decoder::default().whole(&opened), Ok((times.clone(), values)));
+        }
+    }
+
+    #[test]
+    fn any_bytes_behind_a_checksum_are_read_or_refused(
+        kind in 0..5u8,
+        bytes in prop::collection::vec(any::<u8>(), 1..80),
+    ) {
+        let field_type = super::block::type_of(kind).expect("a type");
+        let mut decoder = Decoder::default();
+        let _ = decoder.times(&bytes, &mut Vec::new());
+        let _ = decoder.values(&bytes, &mut Column::empty(field_type).data);
+        let _ = tombstone::read(&bytes);
+        let _ = Cache::default().add(&bytes, |_| {});
+    }
+}
+
+#[test]
+fn a_flipped_bit_of_a_block_is_noticed() {
+    let bytes = block(&[1, 2, 4], &ColumnData::Float(vec![1.0, 2.5, -0.0]));
+    for at in 0..8 * bytes.len() {
+        let mut changed = bytes.clone();
+        changed[at / 8] ^= 1 << (at % 8);
+        assert!(Block::open(&changed).is_err(), "bit {at}");
+    }
+}
+
+/// Reads all values of a file, by key.
+fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, super::Damage> {
+    let (file, mut window, mut decoder) = (TsmFile::open(path)?, Window::default(), Decoder::default());
+    let (mut keys, mut all) = (file.keys(), BTreeMap::new());
+    while keys.next()? {
+        let (mut times, mut values) = (Vec::new(), Column::empty(keys.field_type).data);
+        for entry in &keys.entries {
+            let told = |error: tidemark_engine::model::binary::Malformed| super::Damage {
+                path: path.to_owned(),
+                offset: entry.offset,
+                what: error.0.to_owned(),
+            };
+            let block = Block::open(window.block(&file, entry)?).map_err(told)?;
+            decoder.times(block.times, &mut times).map_err(told)?;
+            decoder.values(block.values, &mut values).map_err(told)?;
+        }
+        all.insert(keys.key.clone(), (times, values));
+    }
+    Ok(all)
+}
+
+#[test]
+fn a_file_comes_back_key_by_key_and_damage_in_it_is_an_error() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("000000001-000000001.tsm");
+    let mut writer = TsmWriter::create(&path).unwrap();
+    let mut wanted = BTreeMap::new();
+    for (nth, values) in columns(&(0..2500).collect::<Vec<_>>()).into_iter().enumerate() {
+        let (key, times) =
+            (format!("m,host=a#!~#v{nth}").into_bytes(), (0..2500).map(|at| at * 10).collect());
+        let times: Vec<i64> = times;
+        assert!(writer.add(&key, &times, &values).unwrap());
+        wanted.insert(key, (times, values));
+    }
+    writer.finish().unwrap();
+    assert_eq!(read_file(&path).unwrap(), wanted);
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "the temporary index file was not removed");
+
+    let bytes = fs::read(&path).unwrap();
+    for at in (0..bytes.len()).step_by(97).chain(bytes.len() - 8..bytes.len()) {
+        let mut changed = bytes.clone();
+        changed[at] ^= 16;
+        fs::write(&path, &changed).unwrap();
+        // The index has no checksum, so corruption there may go undetected.
+        assert!(
+            read_file(&path).is_err() || read_file(&path).unwrap() != wanted || at > bytes.len() / 2,
+            "byte {at}"
+        );
+        fs::write(&path, &bytes[..at]).unwrap();
+        assert!(read_file(&path).is_err(), "cut at {at}");
+    }
+}
+
+fn entry(kind: u8, body: &[u8]) -> Vec<u8> {
+    let body = snap::raw::Encoder::new().compress_vec(body).unwrap();
+    [&[kind][..], &(body.len() as u32).to_be_bytes(), &body].concat()
+}
+
+/// Encodes a WAL entry that writes one value.
+fn write(key: &str, time: i64, value: &Value) -> Vec<u8> {
+    let (number, bytes) = match value {
+        Value::Float(value) => (1, value.to_be_bytes().to_vec()),
+        Value::Integer(value) => (2, value.to_be_bytes().to_vec()),
+        Value::Boolean(value) => (3, vec![u8::from(*value)]),
+        Value::String(value) => (4, [&(value.len() as u32).to_be_bytes(), value.as_slice()].concat()),
+        Value::Unsigned(value) => (5, value.to_be_bytes().to_vec()),
+    };
+    let (length, count) = ((key.len() as u16).to_be_bytes(), 1u32.to_be_bytes());
+    entry(1, &[&[number], &length[..], key.as_bytes(), &count, &time.to_be_bytes(), &bytes].concat())
+}
+
+#[test]
+fn the_wal_keeps_the_last_of_equal_times_and_loses_what_was_deleted() {
+    let mut segment = Vec::new();
+    for (time, value) in [(5, 1.0), (3, 2.0), (5, 3.0), (9, 4.0)] {
+        segment.extend(write("m#!~#v", time, &Value::Float(value)));
+    }
+    for (nth, value) in
+        [Value::Integer(-1), Value::Boolean(true), Value::String(b"x".to_vec()), Value::Unsigned(7)]
+            .iter()
+            .enumerate()
+    {
+        segment.extend(write(&format!("m#!~#w{nth}"), 1, value));
+    }
+    segment.extend(write("gone#!~#v", 1, &Value::Integer(1)));
+    segment.extend(entry(2, b"gone#!~#v\nother#!~#v"));
+    let key = b"m#!~#v";
+    let body =
+        [&8i64.to_be_bytes()[..], &9i64.to_be_bytes(), &(key.len() as u32).to_be_bytes(), key].concat();
+    segment.extend(entry(3, &body));
+    let whole = segment.len();
+    segment.extend(&write("m#!~#v", 20, &Value::Float(0.0))[..12]);
+
+    let (mut cache, mut deletes) = (Cache::default(), 0);
+    assert_eq!(cache.add(&segment, |_| deletes += 1), Ok(SegmentEnd::Torn { offset: whole }));
+    assert_eq!(deletes, 3);
+    assert_eq!(cache.keys.keys().filter(|key| key.starts_with(b"gone")).count(), 0);
+    let in_order = |key: &str| cache.keys[key.as_bytes()][0].in_order();
+    let arrived = |times: &[i64], values| wal::Arrived { times: times.to_vec(), values };
+    assert_eq!(in_order("m#!~#v"), arrived(&[3, 5], ColumnData::Float(vec![2.0, 3.0])));
+    assert_eq!(in_order("m#!~#w0"), arrived(&[1], ColumnData::Integer(vec![-1])));
+    assert_eq!(in_order("m#!~#w1"), arrived(&[1], ColumnData::Boolean(vec![true])));
+    assert_eq!(in_order("m#!~#w2").values.field_type(), FieldType::String);
+    assert_eq!(in_order("m#!~#w3"), arrived(&[1], ColumnData::Unsigned(vec![7])));
+}
+
+#[test]
+fn tombstones_of_every_release_are_read() {
+    let record = |key: &str, from: i64, to: i64| {
+        [&(key.len() as u32).to_be_bytes()[..], key.as_bytes(), &from.to_be_bytes(), &to.to_be_bytes()]
+            .concat()
+    };
+    let zipped = |bytes: &[u8]| {
+        let mut writer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        writer.write_all(bytes).unwrap();
+        writer.finish().unwrap()
+    };
+    let (a, b) = (record("a", 1, 2), record("b", i64::MIN, i64::MAX));
+    let both = [a.clone(), b.clone()].concat();
+    for (version, body) in [(2u8, both.clone()), (3, zipped(&both)), (4, [zipped(&a), zipped(&b)].concat())] {
+        let read = tombstone::read(&[&[0, 0, 0x15, version][..], &body].concat()).unwrap();
+        let spans: Vec<_> = read.all.iter().map(|one| (one.key.as_slice(), one.from, one.to)).collect();
+        assert_eq!(spans, [(&b"a"[..], 1, 2), (b"b", i64::MIN, i64::MAX)], "version {version}");
+        assert_eq!(read.is_misread, version == 2);
+    }
+    let read = tombstone::read(b"first key\nsecond\n").unwrap();
+    assert_eq!((read.all.len(), read.all[1].from, read.all[1].to), (2, i64::MIN, i64::MAX));
+    assert!(tombstone::read(b"").unwrap().all.is_empty());
+}
+
+/// Checks every value of the data sets in `TIDEMARK_INFLUXDB_SETS`. A set consists of `NAME/influxdb`, with
+/// influxd's `data` and `wal` directories, and `NAME.values.gz`, with `series field=value time` lines under
+/// `# ["database","policy",shard]` headers.
+#[test]
+#[ignore = "needs InfluxDB data directories"]
+fn the_files_of_a_real_server_have_the_values_they_should() {
+    let sets =
+        std::env::var_os("TIDEMARK_INFLUXDB_SETS").expect("TIDEMARK_INFLUXDB_SETS must name a directory");
+    let mut compared = 0;
+    for entry in fs::read_dir(&sets).unwrap().flatten() {
+        let root = entry.path().join("influxdb");
+        if !root.is_dir() {
+            continue;
+        }
+        let mut text = String::new();
+        let values = fs::File::open(entry.path().with_extension("values.gz")).unwrap();
+        flate2::read::GzDecoder::new(values).read_to_string(&mut text).unwrap();
+        for part in text.split("# [").skip(1) {
+            let (head, lines) = part.split_once('\n').unwrap();
+            let (database, policy, shard): (String, String, u64) =
+                serde_json::from_str(&format!("[{head}")).unwrap();
+            let place = format!("{database}/{policy}/{shard}");
+            let found = shard_lines(&root.join("data").join(&place), &root.join("wal").join(&place));
+            // A string that contains newlines spans several lines.
+            let found = sorted(found.iter().flat_map(|line| line.split('\n')));
+            let wanted = sorted(lines.trim_end_matches('\n').split('\n'));
+            assert_eq!(found, wanted, "{place} of {}", root.display());
+            compared += wanted.len();
+        }
+    }
+    assert!(compared > 0, "nothing was compared");
+}
+
+/// Sorts lines and normalizes their float formatting.
+fn sorted<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let same = |line: &str| {
+        let (rest, time) = line.rsplit_once(' ')?;
+        let (head, value) = rest.rsplit_once('=')?;
+        Some(format!("{head}={:?} {time}", value.parse::<f64>().ok()?))
+    };
+    let mut lines: Vec<String> = lines.map(|line| same(line).unwrap_or_else(|| line.to_owned())).collect();
+    lines.sort_unstable();
+    lines
+}
+
+fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
+    let files = |folder: &Path, ending: &str| {
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut files: Vec<_> = entries.filter(|path| path.to_string_lossy().ends_with(ending)).collect();
+        files.sort();
+        files
+    };
+    let mut held: HashMap<(Vec<u8>, i64), Value> = HashMap::new();
+    let value = |values: &ColumnData, at| Column { data: values.clone(), present: None }.get(at).unwrap();
+    for path in files(data, ".tsm") {
+        let deleted = fs::read(path.with_extension("tombstone")).unwrap_or_default();
+        let deleted = tombstone::read(&deleted).unwrap().all;
+        for (key, (times, values)) in read_file(&path).unwrap() {
+            for (at, time) in times.iter().enumerate() {
+                let is_gone =
+                    |one: &tombstone::Tombstone| one.key == key && one.from <= *time && *time <= one.to;
+                if !deleted.iter().any(is_gone) {
+                    held.insert((key.clone(), *time), value(&values, at));
+                }
+            }
+        }
+    }
+    let mut cache = wal::Cache::default();
+    for path in files(wal, ".wal") {
+        cache.add(&fs::read(path).unwrap(), |_| {}).unwrap();
+    }
+    for (key, parts) in &cache.keys {
+        for wal::Arrived { times, values } in parts.iter().map(wal::Arrived::in_order) {
+            for (at, time) in times.iter().enumerate() {
+                held.insert((key.clone(), *time), value(&values, at));
+            }
+        }
+    }
+    let line = |((key, time), value): ((Vec<u8>, i64), Value)| {
+        let (series, field) = key::split(&key).unwrap();
+        let mut line = series.to_vec();
+        line.push(b' ');
+        tidemark_line_protocol::format::put_field_key(&mut line, field);
+        line.push(b'=');
+        tidemark_line_protocol::format::put_value(&mut line, &value);
+        format!("{} {time}", String::from_utf8_lossy(&line))
+    };
+    held.into_iter().map(line).collect()
+}

@@ -1,0 +1,64 @@
+//! Reads tombstone files, which list inclusive time ranges deleted from the TSM file of the same name.
+//!
+//! ```text
+//! no header    one key per line, deleted for all time
+//! 0000 1502    records: u32 length · key · i64 from · i64 to
+//! 0000 1503    records, in a gzip member
+//! 0000 1504    records, in one gzip member or several
+//! ```
+
+use std::io::Read;
+
+use flate2::read::MultiGzDecoder;
+use tidemark_engine::model::binary::Malformed;
+
+use super::{Result, Taker};
+
+const RECORDS: u32 = 0x1502;
+const ZIPPED: u32 = 0x1503;
+const ZIPPED_PARTS: u32 = 0x1504;
+
+/// Deletes a key's values in `from..=to`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tombstone {
+    pub key: Vec<u8>,
+    pub from: i64,
+    pub to: i64,
+}
+
+/// The tombstones of a file.
+#[derive(Debug, Default)]
+pub struct Tombstones {
+    pub all: Vec<Tombstone>,
+    /// Whether the file has the v2 format. InfluxDB 1.4 and later misread it, and may return the deleted
+    /// values.
+    pub is_misread: bool,
+}
+
+pub fn read(bytes: &[u8]) -> Result<Tombstones> {
+    let mut rest = Taker(bytes);
+    match rest.u32() {
+        Ok(RECORDS) => Ok(Tombstones { all: records(rest.0)?, is_misread: true }),
+        Ok(ZIPPED | ZIPPED_PARTS) => {
+            let mut unzipped = Vec::new();
+            MultiGzDecoder::new(rest.0)
+                .read_to_end(&mut unzipped)
+                .map_err(|_| Malformed("invalid gzip data in tombstone file"))?;
+            Ok(Tombstones { all: records(&unzipped)?, is_misread: false })
+        }
+        _ => {
+            let keys = bytes.split(|byte| *byte == b'\n').filter(|key| !key.is_empty());
+            let whole = |key: &[u8]| Tombstone { key: key.to_vec(), from: i64::MIN, to: i64::MAX };
+            Ok(Tombstones { all: keys.map(whole).collect(), is_misread: false })
+        }
+    }
+}
+
+fn records(bytes: &[u8]) -> Result<Vec<Tombstone>> {
+    let (mut bytes, mut all) = (Taker(bytes), Vec::new());
+    while !bytes.is_empty() {
+        let length = bytes.u32()? as usize;
+        all.push(Tombstone { key: bytes.bytes(length)?.to_vec(), from: bytes.i64()?, to: bytes.i64()? });
+    }
+    Ok(all)
+}

@@ -1,0 +1,184 @@
+//! Reads InfluxDB WAL segments. Deletes in the WAL apply only to the WAL's own data; TSM files have
+//! tombstones.
+//!
+//! ```text
+//! entry     u8 kind · u32 length · snappy block
+//! 1 write   by key: u8 type · u16 length · key · u32 count · count × { i64 time · value }
+//! 2 delete  newline-separated keys
+//! 3 delete  i64 from · i64 to · by key: u32 length · key
+//! ```
+//! Entries have no checksum. A crash may truncate the last entry, in which case influxd continues with the
+//! next segment.
+
+use std::collections::BTreeMap;
+
+use tidemark_engine::model::binary::Malformed;
+use tidemark_engine::model::{Column, ColumnData, StringColumn};
+
+use super::block::{type_of, unsnap};
+use super::{Result, Taker};
+
+/// Approximate memory overhead per key.
+const KEY_BYTES: usize = 160;
+
+/// Timestamps and values of one type, in write order. The last value for a timestamp wins.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Arrived {
+    pub times: Vec<i64>,
+    pub values: ColumnData,
+}
+
+/// The combined contents of WAL segments.
+#[derive(Debug, Default)]
+pub struct Cache {
+    /// Values by key. A key has several runs only if influxd accepted values of different types.
+    pub keys: BTreeMap<Vec<u8>, Vec<Arrived>>,
+    /// Approximate memory use.
+    pub bytes: usize,
+    unsnapped: Vec<u8>,
+}
+
+/// How a segment ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SegmentEnd {
+    Whole,
+    /// The entry at this offset is truncated, because influxd stopped while writing it.
+    Torn {
+        offset: usize,
+    },
+}
+
+/// A deleted key and inclusive time range, to be applied to files spilled from earlier segments.
+pub type Delete<'a> = (&'a [u8], i64, i64);
+
+impl Cache {
+    /// Applies a segment and calls `on_delete` for each delete. If an entry is complete but invalid, returns
+    /// its offset and the error.
+    pub fn add(
+        &mut self,
+        segment: &[u8],
+        mut on_delete: impl FnMut(Delete<'_>),
+    ) -> Result<SegmentEnd, (usize, Malformed)> {
+        let mut rest = Taker(segment);
+        let mut unsnapped = std::mem::take(&mut self.unsnapped);
+        while !rest.is_empty() {
+            let offset = segment.len() - rest.0.len();
+            let entry = rest.u8().and_then(|kind| {
+                let length = rest.u32()? as usize;
+                unsnap(rest.bytes(length)?, &mut unsnapped)?;
+                Ok(kind)
+            });
+            let Ok(kind) = entry else { return Ok(SegmentEnd::Torn { offset }) };
+            self.entry(kind, &unsnapped, &mut on_delete).map_err(|error| (offset, error))?;
+        }
+        self.unsnapped = unsnapped;
+        Ok(SegmentEnd::Whole)
+    }
+
+    fn entry(&mut self, kind: u8, bytes: &[u8], on_delete: &mut impl FnMut(Delete<'_>)) -> Result<()> {
+        let mut bytes = Taker(bytes);
+        match kind {
+            1 => {
+                while !bytes.is_empty() {
+                    self.write(&mut bytes)?;
+                }
+            }
+            2 => {
+                for key in bytes.0.split(|byte| *byte == b'\n') {
+                    self.delete(key, i64::MIN, i64::MAX);
+                    on_delete((key, i64::MIN, i64::MAX));
+                }
+            }
+            3 => {
+                let (from, to) = (bytes.i64()?, bytes.i64()?);
+                while !bytes.is_empty() {
+                    let length = bytes.u32()? as usize;
+                    let key = bytes.bytes(length)?;
+                    self.delete(key, from, to);
+                    on_delete((key, from, to));
+                }
+            }
+            _ => return Err(Malformed("unknown WAL entry type")),
+        }
+        Ok(())
+    }
+
+    /// Applies one key's values from a write entry.
+    fn write(&mut self, bytes: &mut Taker<'_>) -> Result<()> {
+        // WAL type codes are the TSM type codes plus one.
+        let field_type = type_of(bytes.u8()?.wrapping_sub(1))?;
+        let length = usize::from(bytes.u16()?);
+        let (key, count) = (bytes.bytes(length)?, bytes.u32()?);
+        if !self.keys.contains_key(key) {
+            self.keys.insert(key.to_vec(), Vec::new());
+            self.bytes += key.len() + KEY_BYTES;
+        }
+        let parts = self.keys.get_mut(key).expect("BUG: the key was just inserted");
+        if parts.last().is_none_or(|last| last.values.field_type() != field_type) {
+            parts.push(Arrived { times: Vec::new(), values: Column::empty(field_type).data });
+        }
+        let Arrived { times, values } = parts.last_mut().expect("BUG: the key has at least one run");
+        let before = bytes.0.len();
+        for _ in 0..count {
+            let time = bytes.i64()?;
+            match values {
+                ColumnData::Float(values) => values.push(f64::from_bits(bytes.u64()?)),
+                ColumnData::Integer(values) => values.push(bytes.i64()?),
+                ColumnData::Unsigned(values) => values.push(bytes.u64()?),
+                ColumnData::Boolean(values) => values.push(bytes.u8()? == 1),
+                ColumnData::String(values) => {
+                    let length = bytes.u32()? as usize;
+                    values.push(bytes.bytes(length)?);
+                }
+            }
+            times.push(time);
+        }
+        self.bytes += before - bytes.0.len();
+        Ok(())
+    }
+
+    fn delete(&mut self, key: &[u8], from: i64, to: i64) {
+        let Some(parts) = self.keys.get_mut(key) else { return };
+        parts.iter_mut().for_each(|part| part.retain(|time| time < from || time > to));
+        parts.retain(|part| !part.times.is_empty());
+        if parts.is_empty() {
+            self.keys.remove(key);
+        }
+    }
+}
+
+impl Arrived {
+    /// Retains only the values whose timestamp satisfies `predicate`.
+    pub fn retain(&mut self, is_kept: impl Fn(i64) -> bool) {
+        let kept: Vec<usize> = (0..self.times.len()).filter(|&at| is_kept(self.times[at])).collect();
+        if kept.len() < self.times.len() {
+            self.values = picked(&self.values, &kept);
+            self.times = kept.iter().map(|&at| self.times[at]).collect();
+        }
+    }
+
+    /// Returns the values sorted by time, with only the last value for each timestamp.
+    pub fn in_order(&self) -> Self {
+        let mut order: Vec<usize> = (0..self.times.len()).collect();
+        order.sort_by_key(|&at| self.times[at]);
+        let is_last =
+            |at: usize| order.get(at + 1).is_none_or(|&next| self.times[next] != self.times[order[at]]);
+        let kept: Vec<usize> = (0..order.len()).filter(|&at| is_last(at)).map(|at| order[at]).collect();
+        Self { times: kept.iter().map(|&at| self.times[at]).collect(), values: picked(&self.values, &kept) }
+    }
+}
+
+/// Returns the values at the given indexes.
+pub fn picked(values: &ColumnData, at: &[usize]) -> ColumnData {
+    match values {
+        ColumnData::Float(values) => ColumnData::Float(at.iter().map(|&at| values[at]).collect()),
+        ColumnData::Integer(values) => ColumnData::Integer(at.iter().map(|&at| values[at]).collect()),
+        ColumnData::Unsigned(values) => ColumnData::Unsigned(at.iter().map(|&at| values[at]).collect()),
+        ColumnData::Boolean(values) => ColumnData::Boolean(at.iter().map(|&at| values[at]).collect()),
+        ColumnData::String(values) => {
+            let mut picked = StringColumn::default();
+            at.iter().for_each(|&at| picked.push(values.get(at)));
+            ColumnData::String(picked)
+        }
+    }
+}

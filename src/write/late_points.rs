@@ -1,0 +1,294 @@
+//! Tracks late points: writes to windows that a continuous query has already computed.
+//!
+//! A [`LateWatch`] names a query's source and how far the query has read. Each core records which earlier
+//! windows are written to, and returns those marks when it receives new watches. A body is checked only after
+//! it is stored, so a query that advances its watch before reading either sees the points or gets a mark for
+//! them.
+//!
+//! A node that the leader cannot reach keeps outdated watches while more windows are computed. So a point
+//! also counts as late if its window had ended when it was received. The leader ignores windows that are not
+//! due.
+
+use std::cell::{Cell, RefCell};
+
+use tidemark_engine::coded_struct;
+use tidemark_engine::model::TimeRange;
+use tidemark_line_protocol::{Flow, Point, Refusal, Sink};
+
+use crate::cores::Cores;
+use crate::cores::request::{LateMark, LateWatch};
+
+/// Beyond this many ranges, the two closest are merged. This bounds memory at the cost of extra
+/// recomputation.
+const RANGES_MAX: usize = 256;
+
+/// A sorted set of at most [`RANGES_MAX`] disjoint time ranges.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ranges(Vec<TimeRange>);
+
+impl Ranges {
+    pub fn new(ranges: &[TimeRange]) -> Self {
+        let mut all = Self::default();
+        ranges.iter().for_each(|range| all.add(*range));
+        all
+    }
+
+    pub fn as_slice(&self) -> &[TimeRange] {
+        &self.0
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds a range and merges it with any that it overlaps or touches.
+    pub fn add(&mut self, range: TimeRange) {
+        if range.is_empty() {
+            return;
+        }
+        let from = self.0.partition_point(|known| known.end < range.start);
+        let to = self.0.partition_point(|known| known.start <= range.end);
+        let touched = &self.0[from..to];
+        let start = touched.first().map_or(range.start, |first| first.start.min(range.start));
+        let end = touched.last().map_or(range.end, |last| last.end.max(range.end));
+        self.0.splice(from..to, [TimeRange::new(start, end)]);
+        if self.0.len() > RANGES_MAX {
+            self.join_nearest();
+        }
+    }
+
+    /// Subtracts a range from the set.
+    pub fn remove(&mut self, range: TimeRange) {
+        let cut = self.0.iter().flat_map(|known| {
+            let before = TimeRange::new(known.start, known.end.min(range.start));
+            let behind = TimeRange::new(known.start.max(range.end), known.end);
+            if known.overlaps(&range) { [Some(before), Some(behind)] } else { [Some(*known), None] }
+        });
+        self.0 = cut.flatten().filter(|range| !range.is_empty()).collect();
+    }
+
+    /// Removes everything before `time`.
+    pub fn forget_before(&mut self, time: i64) {
+        self.remove(TimeRange::new(i64::MIN, time));
+    }
+
+    fn join_nearest(&mut self) {
+        let gap = |pair: &[TimeRange]| i128::from(pair[1].start) - i128::from(pair[0].end);
+        let nearest = (0..self.0.len() - 1).min_by_key(|&at| gap(&self.0[at..at + 2]));
+        if let Some(at) = nearest {
+            self.0[at].end = self.0[at + 1].end;
+            self.0.remove(at + 1);
+        }
+    }
+}
+
+coded_struct!(LateWatch { number, database, retention_policy, measurement, before, grain });
+coded_struct!(LateMark { number, ranges });
+
+impl LateWatch {
+    /// Returns the start of the range of length `grain` that holds `time`.
+    fn grain_start(&self, time: i64) -> i64 {
+        // The watch may come from another node.
+        let grain = i128::from(self.grain.max(1));
+        time.saturating_sub((i128::from(time) - i128::from(self.before)).rem_euclid(grain) as i64)
+    }
+
+    /// Returns the time before which a point received at `now` is late.
+    fn late_before(&self, now: i64) -> i64 {
+        self.before.max(self.grain_start(now))
+    }
+}
+
+/// Gives every core of this node new watches, and returns what they recorded for the old ones.
+pub async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateMark> {
+    let mut marks = Vec::new();
+    for core in 0..cores.count() {
+        match cores.exchange_late(core, watches.to_vec()).await {
+            Ok(recorded) => marks.extend(recorded),
+            Err(error) => tracing::warn!(core, %error, "failed to collect the late points of a core"),
+        }
+    }
+    marks
+}
+
+/// One core's watches and the ranges recorded for each.
+#[derive(Default)]
+pub struct Late {
+    watched: RefCell<Vec<(LateWatch, Ranges)>>,
+    /// Incremented by every exchange.
+    generation: Cell<u64>,
+}
+
+impl Late {
+    /// Replaces the watches and returns the marks recorded for the previous ones.
+    pub fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
+        self.generation.set(self.generation.get() + 1);
+        let watches = watches.into_iter().map(|watch| (watch, Ranges::default())).collect();
+        let former = self.watched.replace(watches).into_iter();
+        former
+            .filter(|(_, noted)| !noted.is_empty())
+            .map(|(watch, noted)| LateMark { number: watch.number, ranges: noted.0 })
+            .collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.watched.borrow().is_empty()
+    }
+
+    /// Returns whether a point with timestamp `earliest` may be late for any watch.
+    pub fn concerns(&self, database: &str, retention_policy: &str, earliest: i64, now: i64) -> bool {
+        self.watched.borrow().iter().any(|(watch, _)| {
+            earliest < watch.late_before(now)
+                && watch.database == database
+                && watch.retention_policy == retention_policy
+        })
+    }
+
+    /// Returns a sink that records the late points of a body when it is parsed again.
+    pub fn noting<'a>(&'a self, database: &'a str, retention_policy: &'a str, now: i64) -> Noting<'a> {
+        Noting { late: self, database, retention_policy, now, generation: 0, shapes: Vec::new() }
+    }
+}
+
+/// Records the late points of one body.
+pub struct Noting<'a> {
+    late: &'a Late,
+    database: &'a str,
+    retention_policy: &'a str,
+    /// When the body was received, ns.
+    now: i64,
+    generation: u64,
+    /// For each shape id, the watches that match its measurement, each with the last range seen.
+    shapes: Vec<Option<Vec<(usize, TimeRange)>>>,
+}
+
+impl Noting<'_> {
+    pub fn note(&mut self, point: &Point<'_>) {
+        let mut watched = self.late.watched.borrow_mut();
+        if self.generation != self.late.generation.get() {
+            self.generation = self.late.generation.get();
+            self.shapes.clear();
+        }
+        let shape = point.shape.id as usize;
+        if self.shapes.len() <= shape {
+            self.shapes.resize(shape + 1, None);
+        }
+        let of_measurement = self.shapes[shape].get_or_insert_with(|| {
+            let matching = watched.iter().enumerate().filter(|(_, (watch, _))| {
+                watch.database == self.database
+                    && watch.retention_policy == self.retention_policy
+                    && watch.measurement.as_ref().is_none_or(|name| *name == *point.shape.measurement)
+            });
+            matching.map(|(at, _)| (at, TimeRange::new(0, 0))).collect()
+        });
+        for (at, last) in of_measurement {
+            let (watch, noted) = &mut watched[*at];
+            if last.contains(point.timestamp) {
+                continue;
+            }
+            let start = watch.grain_start(point.timestamp);
+            *last = TimeRange::new(start, start.saturating_add(watch.grain.max(1)));
+            if point.timestamp < watch.late_before(self.now) {
+                noted.add(*last);
+            }
+        }
+    }
+}
+
+impl Sink for Noting<'_> {
+    fn point(&mut self, point: &Point<'_>) -> Flow {
+        self.note(point);
+        Flow::Continue
+    }
+
+    fn refuse(&mut self, _: u32, _: &Refusal<'_>) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_line_protocol::{Options, Parser, Precision, Scratch};
+
+    use super::*;
+
+    fn ranges(pairs: &[(i64, i64)]) -> Vec<TimeRange> {
+        pairs.iter().map(|(start, end)| TimeRange::new(*start, *end)).collect()
+    }
+
+    #[test]
+    fn ranges_that_touch_become_one() {
+        let mut all = Ranges::default();
+        for (start, end) in [(10, 20), (40, 50), (20, 30), (0, 5), (45, 60), (7, 7)] {
+            all.add(TimeRange::new(start, end));
+        }
+        assert_eq!(all.0, ranges(&[(0, 5), (10, 30), (40, 60)]));
+        all.remove(TimeRange::new(15, 45));
+        assert_eq!(all.0, ranges(&[(0, 5), (10, 15), (45, 60)]));
+        all.forget_before(12);
+        assert_eq!(all.0, ranges(&[(12, 15), (45, 60)]));
+    }
+
+    #[test]
+    fn too_many_ranges_join_their_neighbours_and_lose_nothing() {
+        let mut all = Ranges::default();
+        for at in 0..10_000 {
+            all.add(TimeRange::new(at * 10, at * 10 + 1 + at % 7));
+        }
+        assert_eq!(all.0.len(), RANGES_MAX);
+        assert!((0..10_000).all(|at| all.0.iter().any(|range| range.contains(at * 10))));
+    }
+
+    fn write(late: &Late, body: &str, now: i64) {
+        let options =
+            Options { precision: Precision::Nanosecond, now: 0, unsigned: false, validate_keys: false };
+        let mut parser = Parser::new(options, Scratch::default());
+        parser.step(body.as_bytes(), &mut late.noting("db", "rp", now), usize::MAX);
+    }
+
+    #[test]
+    fn only_late_points_of_what_is_watched_are_noted() {
+        let watch = |number, measurement: Option<&str>| LateWatch {
+            number,
+            database: "db".into(),
+            retention_policy: "rp".into(),
+            measurement: measurement.map(Into::into),
+            before: 100,
+            grain: 10,
+        };
+        let late = Late::default();
+        assert_eq!(late.exchange(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
+        assert!(late.concerns("db", "rp", 99, 0));
+        assert!(!late.concerns("db", "rp", 100, 0) && !late.concerns("db", "other", 0, 0));
+        write(&late, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
+        let mut marks = late.exchange(vec![]);
+        marks.sort_by_key(|mark| mark.number);
+        assert_eq!(
+            marks,
+            vec![
+                LateMark { number: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
+                LateMark { number: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
+            ]
+        );
+        write(&late, "m v=1 5\n", 0);
+        assert_eq!(late.exchange(vec![]), vec![]);
+    }
+
+    #[test]
+    fn an_outdated_watch_records_points_whose_window_has_ended() {
+        let (database, retention_policy) = ("db".into(), "rp".into());
+        let late = Late::default();
+        late.exchange(vec![LateWatch {
+            number: 0,
+            database,
+            retention_policy,
+            measurement: None,
+            before: 103,
+            grain: 10,
+        }]);
+        assert!(late.concerns("db", "rp", 152, 155) && !late.concerns("db", "rp", 153, 155));
+        write(&late, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
+        assert_eq!(
+            late.exchange(vec![]),
+            [LateMark { number: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
+        );
+    }
+}

@@ -1,0 +1,250 @@
+//! Determines which lines of a write were rejected, and why.
+//!
+//! The client's response carries only one reason, so the body is parsed again afterward. Points from other
+//! protocols are checked in the same way and formatted as line protocol.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypeConflict};
+use tidemark_engine::model::NodeId;
+use tidemark_engine::store::DropReason;
+use tidemark_line_protocol::{Flow, Parser, Point, Points, Refusal, Scratch, Sink, Step};
+use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
+use tidemark_runtime::retention_clock::settled;
+
+use crate::cores::Cores;
+use crate::write::WriteRequest;
+use crate::write::router::{BEYOND_POLICY, describe};
+
+/// Limit on the lines reported per body. More would add little information.
+const LINES_MAX: usize = 1_000;
+
+/// Longer lines are truncated to this size.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
+/// Limit on the text formatted from points. Points share their names, so the text can be much larger than the
+/// input.
+const MADE_BYTES_MAX: usize = 1 << 20;
+
+/// Lines checked before yielding to other tasks.
+const LINES_AT_ONCE: usize = 256;
+
+/// A rejected line and the reason for its rejection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusedLine {
+    /// The line's byte offset in the body, or the point's index.
+    pub at: usize,
+    pub text: String,
+    pub reason: String,
+}
+
+impl RefusedLine {
+    pub fn new(at: usize, line: &[u8], reason: String) -> Self {
+        let mut text = String::from_utf8_lossy(line).into_owned();
+        text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
+        Self { at, text, reason }
+    }
+}
+
+/// Returns the rejected lines of a body. If `is_truncated` is set, the last line may be incomplete and is
+/// ignored.
+pub async fn refused_lines(
+    cores: &Cores,
+    request: &WriteRequest<'_>,
+    body: &[u8],
+    is_cut: bool,
+) -> Vec<RefusedLine> {
+    let data = cores.view().current();
+    let Some(policy) = data.retention_policy(request.database, request.retention_policy) else {
+        return Vec::new();
+    };
+    let mut types = KnownTypes { cores, known: HashMap::new() };
+    let mut parser = Parser::new(request.options(), Scratch::default());
+    let mut refused: Vec<(Range<usize>, Option<String>)> = Vec::new();
+    let mut read = 0;
+    while refused.len() < LINES_MAX {
+        let (start, failed) = (parser.consumed(), parser.lines_failed());
+        let mut line = Line::new(policy, request);
+        // A budget of one byte parses exactly one line.
+        let step = parser.step(body, &mut line, 1);
+        let text = start..parser.consumed().min(body.len());
+        if is_cut && text.end == body.len() {
+            break;
+        }
+        if parser.lines_failed() > failed {
+            refused.push((text, None));
+        } else if let Some(reason) = line.reason(&mut types).await {
+            refused.push((text, Some(reason)));
+        }
+        if step == Step::Done {
+            break;
+        }
+        read += 1;
+        if read % LINES_AT_ONCE == 0 {
+            futures_lite::future::yield_now().await;
+        }
+    }
+    let errors = parser.into_errors().0.unwrap_or_default();
+    told(body, refused, &errors)
+}
+
+/// Returns the rejected points, formatted as lines.
+pub async fn refused_points(cores: &Cores, request: &WriteRequest<'_>, points: &Points) -> Vec<RefusedLine> {
+    let data = cores.view().current();
+    let Some(policy) = data.retention_policy(request.database, request.retention_policy) else {
+        return Vec::new();
+    };
+    let mut types = KnownTypes { cores, known: HashMap::new() };
+    let (mut refused, mut bytes) = (Vec::new(), 0);
+    for at in 0..points.len() {
+        let mut line = Line::new(policy, request);
+        points.step(&mut { at }, &mut line, 1);
+        if let Some(reason) = line.reason(&mut types).await {
+            let line = RefusedLine::new(at, &points.line(at), reason);
+            bytes += line.text.len() + line.reason.len();
+            refused.push(line);
+        }
+        if refused.len() == LINES_MAX || bytes >= MADE_BYTES_MAX {
+            break;
+        }
+        if at % LINES_AT_ONCE == 0 {
+            futures_lite::future::yield_now().await;
+        }
+    }
+    refused
+}
+
+/// Builds the rejected lines. A line without a reason takes the next one from `errors`, whose entries have
+/// the form `unable to parse '<line>': <reason>`.
+fn told(body: &[u8], refused: Vec<(Range<usize>, Option<String>)>, mut errors: &str) -> Vec<RefusedLine> {
+    let lines = refused.into_iter().map(|(range, reason)| {
+        let at = range.start;
+        let text = String::from_utf8_lossy(&body[range]);
+        let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\0']);
+        let text = text.trim_matches(['\n', '\r', ' ', '\t', '\0']);
+        let reason = reason.unwrap_or_else(|| {
+            let rest = errors.strip_prefix("unable to parse '").and_then(|rest| {
+                // The error message includes the line's trailing whitespace.
+                let rest = rest.strip_prefix(text)?.trim_start_matches([' ', '\t']);
+                rest.strip_prefix("': ")
+            });
+            let (reason, rest) =
+                rest.unwrap_or(errors).split_once('\n').unwrap_or((rest.unwrap_or(errors), ""));
+            errors = rest;
+            reason.to_owned()
+        });
+        RefusedLine::new(at, text.as_bytes(), reason)
+    });
+    lines.collect()
+}
+
+/// A sink that validates a single line.
+struct Line<'p> {
+    policy: &'p RetentionPolicyInfo,
+    oldest_kept: i64,
+    refusal: Option<String>,
+    /// Set if the line is valid apart from possible field type conflicts.
+    fields: Option<(Arc<ShardGroupInfo>, Vec<FieldDefinition>)>,
+}
+
+impl<'p> Line<'p> {
+    fn new(policy: &'p RetentionPolicyInfo, request: &WriteRequest<'_>) -> Self {
+        let oldest_kept = policy.oldest_kept(settled(request.now));
+        Self { policy, oldest_kept, refusal: None, fields: None }
+    }
+
+    /// Returns the reason if the line was rejected.
+    async fn reason(self, types: &mut KnownTypes<'_>) -> Option<String> {
+        if self.refusal.is_some() {
+            return self.refusal;
+        }
+        let (group, fields) = self.fields?;
+        let conflict = types.conflict(&group, fields).await?;
+        Some(describe(&DropReason::FieldTypeConflict(conflict)))
+    }
+}
+
+impl Sink for Line<'_> {
+    fn point(&mut self, point: &Point<'_>) -> Flow {
+        if point.timestamp < self.oldest_kept {
+            self.refusal = Some(BEYOND_POLICY.to_owned());
+        } else if let Some(group) = self.policy.group_at(point.timestamp) {
+            let fields = point.shape.fields.iter().map(|(field_type, name)| FieldDefinition {
+                measurement: point.shape.measurement.clone(),
+                field: name.clone(),
+                field_type: *field_type,
+            });
+            self.fields = Some((group.clone(), fields.collect()));
+        }
+        Flow::Continue
+    }
+
+    fn refuse(&mut self, _: u32, reason: &Refusal<'_>) {
+        self.refusal = Some(reason.to_string());
+    }
+}
+
+/// A cache of registered field types.
+struct KnownTypes<'c> {
+    cores: &'c Cores,
+    known: HashMap<(u64, Vec<u8>, Vec<u8>), FieldDefinition>,
+}
+
+impl KnownTypes<'_> {
+    async fn conflict(
+        &mut self,
+        group: &ShardGroupInfo,
+        given: Vec<FieldDefinition>,
+    ) -> Option<FieldTypeConflict> {
+        let key = |field: &FieldDefinition| (group.id.0, field.measurement.clone(), field.field.clone());
+        let unknown: Vec<_> =
+            given.iter().filter(|field| !self.known.contains_key(&key(field))).cloned().collect();
+        if !unknown.is_empty() {
+            for field in self.ask(group, unknown).await {
+                self.known.insert(key(&field), field);
+            }
+        }
+        given.into_iter().find_map(|field| {
+            let existing = self.known.get(&key(&field))?.field_type;
+            let FieldDefinition { measurement, field, field_type: given } = field;
+            (existing != given).then_some(FieldTypeConflict { measurement, field, given, existing })
+        })
+    }
+
+    /// Looks up registered field types. The write has already registered the fields, so this adds none.
+    async fn ask(&self, group: &ShardGroupInfo, asked: Vec<FieldDefinition>) -> Vec<FieldDefinition> {
+        if group.registrar == NodeId(self.cores.node()) {
+            return self.cores.register_fields(group.id, asked).await.unwrap_or_default();
+        }
+        let Some(types) = self.cores.field_types() else { return Vec::new() };
+        let types = types.borrow();
+        let known = asked.into_iter().filter_map(|field| {
+            let field_type = types.field_type(group.id, &field.measurement, &field.field)?;
+            Some(FieldDefinition { field_type, ..field })
+        });
+        known.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_bad_line_gets_its_reason_from_the_text_about_all() {
+        let body = b"m v=\nm v=1\n  n,a v=\"x\ny\"  \nm t=1";
+        let refused = vec![(0..5, None), (5..11, Some("beyond".to_owned())), (11..27, None)];
+        let errors = "unable to parse 'm v=': missing field value\n\
+            unable to parse 'n,a v=\"x\ny\"  ': missing tag value";
+        let lines = told(body, refused, errors);
+        let line = |at, text: &str, reason: &str| RefusedLine::new(at, text.as_bytes(), reason.to_owned());
+        let want = [
+            line(0, "m v=", "missing field value"),
+            line(5, "m v=1", "beyond"),
+            line(11, "n,a v=\"x\ny\"", "missing tag value"),
+        ];
+        assert_eq!(lines, want);
+    }
+}
